@@ -108,13 +108,13 @@ class DidaError(Error):
         return ": ".join((self.code, " ".join(self.words))) if self.words else self.code
 
 
-def advised(kind: Callable[..., E], reason: str, advice: str, **members: Any) -> E:
+def advised(kind: Callable[..., E], reason: str, advice: str, **fields: Any) -> E:
     """Create an error of class `kind` with the message "reason: advice".
 
     The reason is also stored in the error's details, so `reason_of` can extract it on any node.
     """
     problem = kind(f"{reason}: {advice}")
-    problem.object = {**members, "why": reason}
+    problem.object = {**fields, "why": reason}
     return problem
 
 

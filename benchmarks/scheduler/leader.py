@@ -121,8 +121,8 @@ def _idle_queues() -> Iterator[str]:
 
 
 def _idle_schedules() -> Iterator[str]:
-    members = json.dumps({"operators": [TASK], "every": 86400, "queue": QUEUE})
-    return (f"schedule set idle{number} {members}" for number in range(MANY))
+    fields = json.dumps({"operators": [TASK], "every": 86400, "queue": QUEUE})
+    return (f"schedule set idle{number} {fields}" for number in range(MANY))
 
 
 def scale(bench: Bench) -> Iterator[Row]:

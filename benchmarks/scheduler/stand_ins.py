@@ -54,8 +54,8 @@ def submission(key: str, task: str, *args: object, queue: str = QUEUE, **kwargs:
     shown = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())])
     summary = f"{args!r} {kwargs!r}" if kwargs else repr(args)
     call = {"summary": summary, "awaits_operator": True, "epilogue": EPILOGUE, "arguments": f"({shown})"}
-    members = {"id": key, "retry": False, "durable": True, "queue": queue, "tags": {"task_id": id}, "call": call}
-    return f"run {_encode(message.decode()).decode()} {task} {_encode(members | {'deadline': 30.0}).decode()}"
+    fields = {"id": key, "retry": False, "durable": True, "queue": queue, "tags": {"task_id": id}, "call": call}
+    return f"run {_encode(message.decode()).decode()} {task} {_encode(fields | {'deadline': 30.0}).decode()}"
 
 
 def _outcome(step: dict[str, Any]) -> dict[str, Any]:
@@ -115,9 +115,9 @@ class Worker:
         if verb == b"execute":
             self._begin(_decode(rest))
         elif verb == b"several":
-            for each, members in _decode(rest)["lines"]:
+            for each, fields in _decode(rest)["lines"]:
                 if each == "execute":
-                    self._begin(members)
+                    self._begin(fields)
         elif verb == b"report":
             reply = b"ok %b" % self._id.encode()
         elif verb == b"operators":
@@ -140,10 +140,10 @@ class Worker:
         marker = {"run": step["meta"]["run"], "name": "\nbegun", "value": secrets.token_hex(8)}
         self._report("once", marker, partial(self._report, "ended", _outcome(step), self._crowd.on_ended))
 
-    def _report(self, verb: str, members: dict[str, Any], then: Callable[[], None]) -> None:
+    def _report(self, verb: str, fields: dict[str, Any], then: Callable[[], None]) -> None:
         if not self._reports:
             self._flush_soon()
-        self._reports.append((verb, members, then))
+        self._reports.append((verb, fields, then))
 
     def _flush_soon(self) -> None:
         asyncio.get_running_loop().call_soon(self.flush)
@@ -158,12 +158,12 @@ class Worker:
         first = self._last_tag + 1
         self._waiting.update(zip(count(first), (then for _, _, then in reports)))
         self._last_tag += len(reports)
-        verb, members, _ = reports[0]
+        verb, fields, _ = reports[0]
         if len(reports) > 1:
-            verb, members = "several", {"first": first, "lines": [report[:2] for report in reports]}
+            verb, fields = "several", {"first": first, "lines": [report[:2] for report in reports]}
             self._last_tag += 1
         tag = f"{first}-{len(reports)}" if len(reports) > 1 else str(first)
-        self._scheduler.write(b"#%b %b %b\r\n" % (tag.encode(), verb.encode(), _encode(members)))
+        self._scheduler.write(b"#%b %b %b\r\n" % (tag.encode(), verb.encode(), _encode(fields)))
 
     def _on_reply(self, line: bytes) -> None:
         tag, status, rest = (*line[1:].split(b" ", 2), b"")[:3]

@@ -17,7 +17,7 @@ PROPERTY = "dida_chords"
 
 
 class _Setup(NamedTuple):
-    members: dict[str, Any]
+    fields: dict[str, Any]
     body: ref[Any] | None = None
     """A weak reference to the chord's body, for a setup that must be attached to several messages.
 
@@ -41,7 +41,7 @@ def defer_opening(chord: str, shape: Any, body: Any) -> None:
 
 def defer_size(chord: str, size: int) -> None:
     """Attach a chord's size to the next message, which must be the last task of the chord's header."""
-    _pending.set(tuple(_Setup(each.members) if each.members["chord"] == chord else each for each in _pending.get()))
+    _pending.set(tuple(_Setup(each.fields) if each.fields["chord"] == chord else each for each in _pending.get()))
     _add(_Setup({"chord": chord, "size": size, "key": uuid4().hex}))
 
 
@@ -54,7 +54,7 @@ def attach_setups(message: TaskMessage) -> None:
     setups = [each for each in _pending.get() if each.body is None or each.body() is not None]
     _pending.set(tuple(each for each in setups if each.body is not None))
     if setups:
-        message.properties[PROPERTY] = [each.members for each in setups]
+        message.properties[PROPERTY] = [each.fields for each in setups]
 
 
 def apply_setups(app: Any, message: TaskMessage) -> None:

@@ -59,9 +59,9 @@ def entries_of(app: Any, application: str) -> list[Entry]:
     settings = app.conf.beat_schedule or {}
     scheduler.install_default_entries(settings)
     entries = dict(scheduler.schedule)
-    for key, members in settings.items():
+    for key, fields in settings.items():
         try:
-            entries[key] = ScheduleEntry(**dict(members, name=key, app=app))
+            entries[key] = ScheduleEntry(**dict(fields, name=key, app=app))
         except (AttributeError, TypeError, ValueError) as problem:
             raise UserError(f"the entry {key!r} of beat_schedule is invalid: {problem}") from None
     if len(entries) > MAX_ENTRIES:

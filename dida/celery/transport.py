@@ -97,11 +97,11 @@ class Channel(virtual.Channel):
                 self._ensure_queue(queue)
                 continue
             _offer_to_test(task)
-            members = _run_fields(task, queue, run_options)
+            fields = _run_fields(task, queue, run_options)
             if outbox is None:
-                self._submit(task, members)
+                self._submit(task, fields)
             else:
-                row = envelope_for(task.encode(), operator_name(task.name), members, creates_queue=True)
+                row = envelope_for(task.encode(), operator_name(task.name), fields, creates_queue=True)
                 send_through(outbox, row, task.id)
 
     def _publish_other(self, message: dict[str, Any], exchange: str) -> None:
@@ -183,7 +183,7 @@ class Channel(virtual.Channel):
                     create_queue(client, queue)
             self.connection.known_queues.add(queue)
 
-    def _submit(self, task: TaskMessage, members: Mapping[str, Any]) -> None:
+    def _submit(self, task: TaskMessage, fields: Mapping[str, Any]) -> None:
         input = task.encode()
         series = current_series()
         bulk = bulk_for_send()
@@ -193,7 +193,7 @@ class Channel(virtual.Channel):
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
             request = run_request(client, input, operator_name(task.name), series.next_key() if series else None)
-            request = replace(request, **members)
+            request = replace(request, **fields)
             if bulk is None:
                 start(client, request)
         if bulk is not None:

@@ -69,7 +69,7 @@ def create(dest: str, url: str | None, form: str) -> None:
     from dida.supervisor.backup.progress import Progress
     from dida.supervisor.backup.repository import Repository
     from dida.supervisor.backup.source import Source
-    from dida.supervisor.backup.summary import contents, members
+    from dida.supervisor.backup.summary import contents, fields
 
     owner = _project_owner(url)
     repository = Repository(dest, owner)
@@ -78,7 +78,7 @@ def create(dest: str, url: str | None, form: str) -> None:
         creation = Creation(Source(connections, urls), repository, Progress(show_progress))
         manifest = creation.run(secret_from(PASSPHRASE))
     line = f"saved {manifest.name} in {dest}: {contents(manifest)} ({creation.copied_bytes / 2**20:,.1f} MiB new)"
-    emit(form, members(manifest) | {"copied_bytes": creation.copied_bytes}, lambda page: [line], [manifest.name])
+    emit(form, fields(manifest) | {"copied_bytes": creation.copied_bytes}, lambda page: [line], [manifest.name])
     for warning in creation.warnings:
         warn(warning)
     if owner is not None and os.path.isdir(repository.where) and os.stat(repository.where).st_uid != owner.uid:
@@ -110,7 +110,7 @@ def list_backups(dest: str, form: str) -> None:
     """List the backups in DEST, oldest first."""
     from dida.supervisor.backup.gaps import described
     from dida.supervisor.backup.repository import Repository
-    from dida.supervisor.backup.summary import members, moment
+    from dida.supervisor.backup.summary import fields, moment
 
     manifests = list(Repository(dest).newest_first(warn))[::-1]
     rows = [("NAME", "TIME", "RECORDS", "RUNS", "BLOBS", "KEYS", "MADE", "SYSTEM")]
@@ -118,7 +118,7 @@ def list_backups(dest: str, form: str) -> None:
         counts = f"{it.records:,}", f"{it.runs:,}", f"{it.blobs:,}"
         made = "by hand" if it.scheduled is None else "on schedule"
         rows.append((it.name, moment(it.time), *counts, "yes" if it.secrets else "no", made, it.setup.system))
-    found = {"backups": [members(it) for it in manifests]}
+    found = {"backups": [fields(it) for it in manifests]}
     emit(form, found, as_table(rows, right=(2, 3, 4)), [it.name for it in manifests], rows="backups")
     for it in manifests:
         if it.gaps:

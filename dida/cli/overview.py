@@ -23,7 +23,7 @@ from dida.protocols.wire.status import PcsStatus, SchedulerStatus
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
-Members = Mapping[str, Any]
+Fields = Mapping[str, Any]
 
 TIMEOUT = 2.0
 """The deadline of each request, in seconds.
@@ -33,7 +33,7 @@ A scheduler may itself wait 1.5 seconds for its workers to report their slots.
 FAILURE_HOURS = 24
 
 
-def overview(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
+def overview(d: Client, nodes: Sequence[Fields]) -> dict[str, str]:
     """Return the summary lines by their labels, omitting those about parts that the system does not have."""
     system = Statuses(nodes)
     lines = _work(d, system)
@@ -68,7 +68,7 @@ def _work(d: Client, system: Statuses) -> dict[str, str]:
     return lines
 
 
-def _queues(d: Client, leader: SchedulerStatus) -> Sequence[Members] | None:
+def _queues(d: Client, leader: SchedulerStatus) -> Sequence[Fields] | None:
     if leader.leading is None:  # before the first election there are no durable runs, and the question would start one
         return []
     try:
@@ -77,13 +77,13 @@ def _queues(d: Client, leader: SchedulerStatus) -> Sequence[Members] | None:
         return None
 
 
-def _limit_text(queue: Members) -> str:
+def _limit_text(queue: Fields) -> str:
     limit = queue["full_at"]
     cause = "its concurrency" if queue.get("concurrency") else "one per thread, async tasks included"
     return f"queue {queue['name']} is full, at {limit} task{'s' * (limit != 1)} at once ({cause})"
 
 
-def _queued(queues: Sequence[Members] | None, on_workers: int) -> str:
+def _queued(queues: Sequence[Fields] | None, on_workers: int) -> str:
     if queues is None:
         return "? queued"
     due = sum(each.get("due", each["queued"]) for each in queues)
@@ -101,7 +101,7 @@ def _failed(d: Client, leader: SchedulerStatus) -> str:
     return f"{count} failed in the last {FAILURE_HOURS} hours"
 
 
-def _free_slots(workers: Sequence[Members], with_slots: bool = True) -> str:
+def _free_slots(workers: Sequence[Fields], with_slots: bool = True) -> str:
     ready = [each for each in workers if each["reachable"] and not each["leaving"]]
     if not ready:
         return "none ready"

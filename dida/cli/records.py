@@ -32,8 +32,8 @@ VERSION = _VersionType()
 
 
 def _written(form: str, key: str, version: Version, value: str | None) -> None:
-    members = {"key": key, "version": version, "value": value}
-    emit(form, members, lambda page: [escape_controls(f"{key} {version}")], [str(version)])
+    fields = {"key": key, "version": version, "value": value}
+    emit(form, fields, lambda page: [escape_controls(f"{key} {version}")], [str(version)])
 
 
 def _report_conditional_update(
@@ -58,8 +58,8 @@ def get(key: str, version: Version | None, url: str | None, form: str) -> None:
     """Print the value of a record (verb: read)."""
     with system(url) as d:
         record = d.storage.read(key, version)
-    members = {"key": key, "version": record.version, "value": record.value}
-    emit(form, members, lambda page: [displayed(record.value)], [record.value])
+    fields = {"key": key, "version": record.version, "value": record.value}
+    emit(form, fields, lambda page: [displayed(record.value)], [record.value])
 
 
 @click.command(cls=TakesValues, context_settings={"ignore_unknown_options": True})
@@ -109,8 +109,8 @@ def _pair(word: str, usage: str) -> tuple[str, str]:
     return key, value
 
 
-def _add_once(members: dict[str, Any], key: str, value: object) -> None:
-    if members.setdefault(key, value) != value:
+def _add_once(fields: dict[str, Any], key: str, value: object) -> None:
+    if fields.setdefault(key, value) != value:
         raise click.UsageError(f"{key!r} is given twice with different values: keep one")
 
 
@@ -220,7 +220,7 @@ def watch(key: str, url: str | None, form: str) -> None:
 
     with system(url) as d:
         for change in d.storage.watch(key, lambda problem: warn(f"reconnecting: {plain(problem)}"), warn):
-            members = {"key": change.key, "version": change.version, "value": change.value}
+            fields = {"key": change.key, "version": change.version, "value": change.value}
             text = "deleted" if change.value is None else f"-> {change.value}"
             line = printable(f"{change.key} {change.version} {text}")
-            emit(form if form != "json" else "ndjson", members, lambda page: [line], [change.value or ""])  # noqa: B023
+            emit(form if form != "json" else "ndjson", fields, lambda page: [line], [change.value or ""])  # noqa: B023

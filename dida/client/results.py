@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"]
 
 
-class _Members(dict[str, Any]):
+class _Fields(dict[str, Any]):
     """A dictionary whose annotated keys can also be read as attributes, which are None if the key is missing."""
 
     if not TYPE_CHECKING:  # so that a misspelt attribute is a type error
@@ -18,7 +18,7 @@ class _Members(dict[str, Any]):
             return self.get(name)
 
 
-class StepInfo(_Members):
+class StepInfo(_Fields):
     """A finished step of a run. `start` is a Unix time; each of `records` has `how`, `key` and `version`."""
 
     operator: str
@@ -32,7 +32,7 @@ class StepInfo(_Members):
     printed: str | None
 
 
-class AttemptInfo(_Members):
+class AttemptInfo(_Fields):
     """An earlier attempt of a run, which has failed. `time` is its end as a Unix time, and `error` may be truncated."""
 
     time: float
@@ -48,7 +48,7 @@ class AttemptInfo(_Members):
     """How many failed attempts just before this one are not listed."""
 
 
-class RunInfo(_Members):
+class RunInfo(_Fields):
     """A run in a listing. `run` is its id; `input`, `operators` and `reason` may be truncated."""
 
     run: str
@@ -83,7 +83,7 @@ class RunInfo(_Members):
     archived: bool | None
 
 
-class RunStatus(_Members):
+class RunStatus(_Fields):
     """The current status of a run. `progress` has the `done` and `total` that its current step has reported."""
 
     run: str
@@ -122,7 +122,7 @@ class RunStatus(_Members):
     """True if a long value was truncated when the run was archived."""
 
 
-class RunPage(_Members):
+class RunPage(_Fields):
     """One page of a listing of runs, newest first.
 
     `next` is where the following page begins, and `warning` says why runs may be missing.
@@ -134,7 +134,7 @@ class RunPage(_Members):
     dropped: int
 
 
-class ChildPage(_Members):
+class ChildPage(_Fields):
     """A flow's calls, waits and compensations, oldest first.
 
     This is one page of that list, and `next` is where the following page begins. `counts` has the number of entries in
@@ -147,7 +147,7 @@ class ChildPage(_Members):
     next: int | None
 
 
-class QueueInfo(_Members):
+class QueueInfo(_Fields):
     """A queue. A limit that is not set is None; `rate` is per second, and `oldest_wait` in seconds."""
 
     name: str
@@ -181,7 +181,7 @@ class QueueInfo(_Members):
     """The entity tag to send in `If-Match` for a conditional change over HTTP."""
 
 
-class ScheduleInfo(_Members):
+class ScheduleInfo(_Fields):
     """A schedule. `next` has its next times in ISO 8601; `problem` says why it cannot start runs."""
 
     name: str
@@ -227,14 +227,14 @@ class ScheduleInfo(_Members):
     problem: str | None
 
 
-class PastTime(_Members):
+class PastTime(_Fields):
     """A past time of a schedule in ISO 8601, and the id of the run for it, which a dry run lacks."""
 
     time: str
     run: str | None
 
 
-class NodeInfo(_Members):
+class NodeInfo(_Fields):
     """A node. The rest of its `status` reply depends on its role and is available by key."""
 
     id: str
@@ -244,7 +244,7 @@ class NodeInfo(_Members):
     problem: str | None
 
 
-class WorkerInfo(_Members):
+class WorkerInfo(_Fields):
     """A worker, as the scheduler sees it. `active`, `assigned` and `executing` are numbers of steps."""
 
     id: str
@@ -264,7 +264,7 @@ class WorkerInfo(_Members):
     """The queues for which the worker is reserved. A worker without a reservation serves all queues."""
 
 
-class OperatorInfo(_Members):
+class OperatorInfo(_Fields):
     """An operator (a task), and the workers that have it.
 
     If no worker can execute the operator, `problem` says why, and there is no `file`.
@@ -284,7 +284,7 @@ class OperatorInfo(_Members):
     """The queues named in a Celery application's settings. Only one built-in operator of the application has them."""
 
 
-class DeploymentInfo(_Members):
+class DeploymentInfo(_Fields):
     """One version of the application's code.
 
     `version` is None for code that was not deployed, which workers load from their own folders. `deployed` is a Unix
@@ -308,7 +308,7 @@ class DeploymentInfo(_Members):
     """
 
 
-class RedoInfo(_Members):
+class RedoInfo(_Fields):
     """What `retry(redo=...)` would do. Each list has at most 100 calls, with their `run` and `operator`."""
 
     run: str
@@ -321,7 +321,7 @@ class RedoInfo(_Members):
     dropped_signals: int
 
 
-class UpgradeInfo(_Members):
+class UpgradeInfo(_Fields):
     """The result of upgrading one flow to the current code, or of a dry run.
 
     `info["from"]` is the old version of the code, and `info.to` is the new one. None stands for code that was not

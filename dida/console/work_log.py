@@ -47,11 +47,11 @@ def event_as_text(event: WorkEvent, is_narrow: bool = False) -> str:
 def event_as_json(event: WorkEvent, node: str) -> str:
     """Return an event as one line of JSON."""
     level = _LEVELS.get(event.level, event.level.lower()) or _LEVELS_OF_EVENTS.get(event.event, "info")
-    members = to_builtins(event) | {"time": _timestamp(event.time), "level": level, "node": node}
-    members.pop("logged_traceback", None)
+    fields = to_builtins(event) | {"time": _timestamp(event.time), "level": level, "node": node}
+    fields.pop("logged_traceback", None)
     if event.event == "output":
-        members["text"] = event.text  # even an empty line has it
-    return _json_line(members)
+        fields["text"] = event.text  # even an empty line has it
+    return _json_line(fields)
 
 
 def notice_as_text(time: float, level: str, text: str, is_narrow: bool = False) -> str:
@@ -76,5 +76,5 @@ def _lines(prefix: str, text: str) -> str:
     return "".join(f"{prefix}{line}\n" for line in escape_controls(text).splitlines() or [""])
 
 
-def _json_line(members: Mapping[str, object]) -> str:
-    return json.dumps(members) + "\n"
+def _json_line(fields: Mapping[str, object]) -> str:
+    return json.dumps(fields) + "\n"

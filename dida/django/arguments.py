@@ -37,8 +37,8 @@ class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     def encode(self) -> str:
         """Return this call as JSON, to be the input of a run. Raises InvalidValue."""
-        members = {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
-        return to_json(members, f"the arguments of {self.django_task}")
+        fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
+        return to_json(fields, f"the arguments of {self.django_task}")
 
 
 def enqueued_call(text: str) -> TaskCall | None:

@@ -43,9 +43,9 @@ def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
     )
 
 
-def update(result: Any, **members: Any) -> None:
+def update(result: Any, **json_fields: Any) -> None:
     """Set attributes on a `TaskResult`, which is a frozen dataclass that only its backend may change."""
-    for name, value in members.items():
+    for name, value in json_fields.items():
         object.__setattr__(result, name, value)
 
 

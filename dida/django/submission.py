@@ -70,9 +70,9 @@ class OutboxSubmission:
         from dida.sql.sender import envelope_for  # most senders have no outbox
 
         self._outbox = outbox
-        members = {**current_options(), **_run_options(call), "call": _call_info(task, call)}
-        self._envelope = envelope_for(call.encode(), operator_name(task), members, creates_queue=True)
-        id = handle_for(self._envelope.request.id or "") if "unique" in members else self._envelope.run_id
+        fields = {**current_options(), **_run_options(call), "call": _call_info(task, call)}
+        self._envelope = envelope_for(call.encode(), operator_name(task), fields, creates_queue=True)
+        id = handle_for(self._envelope.request.id or "") if "unique" in fields else self._envelope.run_id
         self.result = new_result(task, call, id, [])
 
     def send(self) -> None:

@@ -35,7 +35,7 @@ class Failure:
 
 def encode_failure(failure: Failure) -> str:
     """Encode a failure as the input of an `on_failure` hook. The field `expected` is left out unless it is true."""
-    members = asdict(failure)
+    fields = asdict(failure)
     if not failure.expected:
-        del members["expected"]
-    return msgspec.json.encode(members).decode()
+        del fields["expected"]
+    return msgspec.json.encode(fields).decode()

@@ -166,12 +166,12 @@ def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
         return [_pruned(item, (form[at] for form in forms), only_none) for at, item in enumerate(data)]
     if not (isinstance(data, dict) and forms):
         return data
-    members = {}
-    for key, member in data.items():
+    fields = {}
+    for key, field_value in data.items():
         inner = [form[key] for form in forms if key in form]
-        if inner or (only_none and member is not None):
-            members[key] = _pruned(member, inner, only_none)
-    return members
+        if inner or (only_none and field_value is not None):
+            fields[key] = _pruned(field_value, inner, only_none)
+    return fields
 
 
 _LEANER_WRITERS = writer(partial(_without_unset, True)), writer(partial(_without_unset, False))
@@ -196,8 +196,8 @@ def _tree_of(value: Any) -> Any:
     for field in fields:
         if field.local:
             continue
-        member = getattr(value, field.name, None)
-        inner = 0 if type(member) in JSON_LEAVES else _tree_of(member)
+        field_value = getattr(value, field.name, None)
+        inner = 0 if type(field_value) in JSON_LEAVES else _tree_of(field_value)
         if given is not None and field.name not in given:
             node[field.name + _UNSET] = inner
         elif inner:

@@ -29,7 +29,7 @@ def split_input(file: IO[bytes]) -> tuple[Any, str]:
     """
     try:
         with file:
-            rest, input = _members(file)
+            rest, input = _fields(file)
         if input.startswith('"'):
             return rest, json.loads(input)  # msgspec crashes if there is no memory for a string
         if input.startswith(("[", "{")):
@@ -39,7 +39,7 @@ def split_input(file: IO[bytes]) -> tuple[Any, str]:
     raise BadRequest("invalid body: input must be a string, an object or an array")
 
 
-def _members(file: IO[bytes]) -> tuple[Any, str]:
+def _fields(file: IO[bytes]) -> tuple[Any, str]:
     """Return a JSON body's fields, with `input` emptied, and the input as raw JSON."""
     file.seek(0)
     data = file.read()
@@ -49,6 +49,6 @@ def _members(file: IO[bytes]) -> tuple[Any, str]:
     if len(data) - len(input) > MAX_OTHER_FIELDS_BYTES:
         raise LineTooLong(f"apart from its input, the body is longer than {MAX_OTHER_FIELDS_BYTES} bytes")
 
-    members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-    members.pop("input", None)
-    return read_exactly(msgspec.json.encode(members)) | {"input": ""}, str(input, "utf-8")
+    fields = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    fields.pop("input", None)
+    return read_exactly(msgspec.json.encode(fields)) | {"input": ""}, str(input, "utf-8")

@@ -28,5 +28,5 @@ def resumable(method: str, path: str, headers: Mapping[str, str], response: Resp
     found = match(method, path, tuple(path[1:].split("/")))
     if isinstance(found, Response) or found[0].form != EVENT_STREAM:
         return response
-    body = b": %b\nretry: %d\n\n" % (encode_object(response.members), 1000 * RETRY_AFTER)
+    body = b": %b\nretry: %d\n\n" % (encode_object(response.fields), 1000 * RETRY_AFTER)
     return Response(200, body, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"})

@@ -75,9 +75,9 @@ class RequestRecorder(typing.Protocol):
         """Stop sending events to a connection that is closing."""
 
 
-def ok(*words: object, **members: Any) -> Ok:
+def ok(*words: object, **fields: Any) -> Ok:
     """Return an `ok` reply."""
-    return Ok(tuple(map(str, words)), members)
+    return Ok(tuple(map(str, words)), fields)
 
 
 def _name_unknown_release(status: NodeStatus) -> None:

@@ -54,7 +54,7 @@ def observer(out: Any, node: str, form: str) -> ILogObserver:
         return FileLogObserver(out, lambda event: escape_controls(formatEventAsClassicLogText(event) or ""))
 
     def line(event: LogEvent) -> str:
-        members: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "time": formatTime(event["log_time"], "%Y-%m-%dT%H:%M:%S.%f%z"),
             "level": event["log_level"].name if event.get("log_level") is not None else "info",
             "node": node,
@@ -62,8 +62,8 @@ def observer(out: Any, node: str, form: str) -> ILogObserver:
             **{name: event[name] for name in ("run", "position", "operator") if name in event},
         }
         if "log_failure" in event:
-            members["traceback"] = event["log_failure"].getTraceback()
-        text = json.dumps(members, ensure_ascii=False, default=str)  # escapes only the controls below 0x20
+            fields["traceback"] = event["log_failure"].getTraceback()
+        text = json.dumps(fields, ensure_ascii=False, default=str)  # escapes only the controls below 0x20
         return re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) + "\n"
 
     return FileLogObserver(out, line)

@@ -21,7 +21,7 @@ from dida.functions.origin import check_send, on_direct_call, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.grammar import SURROGATES
-from dida.protocols.wire.options import SingleRunOptions, members_at, merged_options
+from dida.protocols.wire.options import SingleRunOptions, fields_at, merged_options
 from dida.protocols.wire.runs import OUTBOX_KEY, Run
 from dida.protocols.wire.settings import build
 from dida.sql.envelope import Envelope
@@ -43,14 +43,14 @@ The outbox refuses them, because that run's id is not known when the row is inse
 class Sender:
     """Submits runs through a database's outbox. `db.using` and `db.options` return one."""
 
-    def __init__(self, send: Callable[[Envelope, Any], Any], session: Any, members: Mapping[str, Any]) -> None:
+    def __init__(self, send: Callable[[Envelope, Any], Any], session: Any, fields: Mapping[str, Any]) -> None:
         self._send = send
         self._session = session
-        self._members = members
+        self._fields = fields
 
     def using(self, session: Any) -> Sender:
         """Return a sender that joins the transaction of a SQLAlchemy session."""
-        return Sender(self._send, session, self._members)
+        return Sender(self._send, session, self._fields)
 
     def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
         """Return a sender whose runs have these options, as for a client. Raises BadRequest."""
@@ -65,7 +65,7 @@ class Sender:
             raise BadRequest("a run from the outbox is always durable: remove durable=False")
         if "wait_parked" in given:
             raise BadRequest("the outbox does not wait for runs: give wait_parked to the client that does")
-        return Sender(self._send, self._session, merged_options(self._members, given))
+        return Sender(self._send, self._session, merged_options(self._fields, given))
 
     @overload
     def submit(
@@ -94,7 +94,7 @@ class Sender:
         if on_direct_call.get() is not None:
             raise UserError(f"a flow would submit {name} again at every replay: write await flow.call(...)")
         input, _ = encode_call(fn, args, kwargs)
-        envelope = envelope_for(input.text, name, {**self._members, "call": call_info([fn], input.form, input.shape)})
+        envelope = envelope_for(input.text, name, {**self._fields, "call": call_info([fn], input.form, input.shape)})
         client = test_client()
         if client is not None:
             offer_operators(client, [fn])
@@ -106,8 +106,8 @@ def new_key() -> str:
     return OUTBOX_KEY + os.urandom(16).hex()
 
 
-def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
-    """Build the outbox entry for a run of `operator`, with a new key and the extra request fields `members`.
+def envelope_for(input: str, operator: str, fields: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
+    """Build the outbox entry for a run of `operator`, with a new key and the extra request fields `fields`.
 
     Raises an error now if the name, the input or a field is invalid. The scheduler may still refuse the row later.
     """
@@ -122,10 +122,10 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
         raise BadRequest(SURROGATES) from None
     if size > MAX_VALUE:
         raise InvalidValue(f"the input has {size:,} bytes, more than {MAX_VALUE >> 20} MiB: pass a dida.Blob")
-    members = members_at(members, time_of_day())
-    request = build(Run, input=whole, operator=(operator,), id=new_key(), traceparent=current_traceparent(), **members)
+    fields = fields_at(fields, time_of_day())
+    request = build(Run, input=whole, operator=(operator,), id=new_key(), traceparent=current_traceparent(), **fields)
     check_send(request, has_key=False)
-    start_at = time_of_day() + members["delay"] if members.get("delay") else 0.0
+    start_at = time_of_day() + fields["delay"] if fields.get("delay") else 0.0
     return Envelope(replace(request, durable=True, delay=0.0, call=with_origin(request.call)), start_at, creates_queue)
 
 

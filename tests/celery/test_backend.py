@@ -84,16 +84,16 @@ def test_a_failure_ends_the_chord(app, echo):
     assert (result.state, echo.calls) == ("FAILURE", [1, "fail"])
 
 
-def report(app, body, index, **members):
-    request = Context(id=f"t{index}", group="g", group_index=index, chord=body, **members)
+def report(app, body, index, **fields):
+    request = Context(id=f"t{index}", group="g", group_index=index, chord=body, **fields)
     app.backend.mark_as_done(request.id, index, request)
 
 
 def test_the_body_is_sent_once_although_its_sender_dies(app, echo, monkeypatch):
-    def die_at_closing(key, value, *arguments, put=app.backend.store.put, **members):
+    def die_at_closing(key, value, *arguments, put=app.backend.store.put, **fields):
         if value == "closed":
             raise SystemExit
-        return put(key, value, *arguments, **members)
+        return put(key, value, *arguments, **fields)
 
     app.backend.set_chord_size("g", 2)
     report(app, echo.s(), 0)

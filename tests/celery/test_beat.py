@@ -125,7 +125,7 @@ def test_what_cannot_be_translated_exactly_is_refused(times, settings, why):
 def test_a_task_is_sent_as_by_beat_with_one_id_for_each_time(monkeypatch):
     sent = []
     monkeypatch.setattr(Beat, "is_running", True)  # connecting then needs no system
-    monkeypatch.setattr(Channel, "_submit", lambda self, task, members: sent.append((task, members["queue"])))
+    monkeypatch.setattr(Channel, "_submit", lambda self, task, fields: sent.append((task, fields["queue"])))
     entry = {"args": [BeatLazyFunc(lambda: 7)], "options": {"expires": 60}}
     sender = sender_for(5, entry, task_routes=[lambda *args, **kwargs: {"queue": "mail"}])
     due = current_time() - timedelta(seconds=20)

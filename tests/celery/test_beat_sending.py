@@ -25,10 +25,10 @@ from tools.harness.specs import change_spec
 
 @pytest.fixture(autouse=True)
 def sent(monkeypatch):
-    """The messages, each with the members of its run."""
+    """The messages, each with the fields of its run."""
     found = []
     monkeypatch.setattr(Beat, "is_running", True)  # connecting then needs no system
-    monkeypatch.setattr(Channel, "_submit", lambda self, task, members: found.append((task, members)))
+    monkeypatch.setattr(Channel, "_submit", lambda self, task, fields: found.append((task, fields)))
     return found
 
 

@@ -11,9 +11,9 @@ from dida.cli import nodes as commands
 from dida.cli import overview
 
 
-def scheduler(number, **members):
+def scheduler(number, **fields):
     node = {"id": f"sc{number}", "role": "scheduler", "url": f"http://host{number}:2000", "state": "silent"}
-    return node | ({"state": "ready", "ready": True, "pid": 1, "format": 5, **members} if members else {})
+    return node | ({"state": "ready", "ready": True, "pid": 1, "format": 5, **fields} if fields else {})
 
 
 def status(monkeypatch, nodes, *words):

@@ -24,13 +24,13 @@ def test_a_flow_is_durable_even_if_no_worker_can_say_that_it_is_one(operators, d
     assert conversation.request("tea", operators, None, "").durable is durable
 
 
-@pytest.mark.parametrize(("members", "advice"), [({}, "raise --keep-runs"), ({"deleted": True}, "it was deleted")])
-def test_a_key_whose_run_is_gone_gets_the_advice_that_fits(members, advice):
+@pytest.mark.parametrize(("fields", "advice"), [({}, "raise --keep-runs"), ({"deleted": True}, "it was deleted")])
+def test_a_key_whose_run_is_gone_gets_the_advice_that_fits(fields, advice):
     conversation = Conversation(["localhost:1"], "session", lambda: 0.0)
     run = Started("r1", conversation.request("tea", [price], None, ""))
 
     def refuse(*arguments):
-        raise NoSuchRun("r1", "it was deleted", object=members)
+        raise NoSuchRun("r1", "it was deleted", object=fields)
 
     def start(request, is_resent):
         yield from ()

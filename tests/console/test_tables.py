@@ -159,15 +159,15 @@ def test_status() -> None:
 
 
 def test_status_of_a_slow_restart_leaves_out_the_raw_activity() -> None:
-    members = {"ready": True, "activity": {"w1": [4.33, False]}, "restarting": ["w1"]}
-    assert status_lines([NodeState("pcs", "pcs", "localhost:10000", "ready", members)], None)[1].endswith(
+    fields = {"ready": True, "activity": {"w1": [4.33, False]}, "restarting": ["w1"]}
+    assert status_lines([NodeState("pcs", "pcs", "localhost:10000", "ready", fields)], None)[1].endswith(
         "  restarting w1"
     )
 
 
 def test_status_leaves_out_the_timestamps() -> None:
-    members = {"ready": True, "held": 1, "replica_timestamp": {"1:a": 2}, "value_timestamp": {"1:a": 1}}
-    node = NodeState("s1", "storage", "localhost:5001", "ready", members)
+    fields = {"ready": True, "held": 1, "replica_timestamp": {"1:a": 2}, "value_timestamp": {"1:a": 1}}
+    node = NodeState("s1", "storage", "localhost:5001", "ready", fields)
     assert status_lines([node], None)[1].endswith("  1 held")
 
 
@@ -191,7 +191,7 @@ def test_status_on_a_narrow_terminal() -> None:
         "      12 reads, 1 write, 7 held, some lists a:1 2",
     ]
     assert all(len(line) <= 40 for line in tiny)
-    piped = status_lines([evolve(node, members={**node.members, "some_lists": {"a": list(range(99))}})], None)
+    piped = status_lines([evolve(node, fields={**node.fields, "some_lists": {"a": list(range(99))}})], None)
     assert [line.split()[0] for line in piped] == ["node", "s1", "s2"], "on a pipe each node is one line"
     assert piped[1].endswith("98")
 

@@ -51,7 +51,7 @@ def port(whole: Whole) -> Iterator[int]:
 def ask(
     port: int, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None
 ) -> tuple[int, dict[str, Any], Mapping[str, str]]:
-    """Return status, members and headers of the response to a request."""
+    """Return status, fields and headers of the response to a request."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
         data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
@@ -72,15 +72,15 @@ def test_one_key_is_one_run_whoever_dies(whole: Whole) -> None:
         while True:
             port = gateways[number % 2][1]
             try:
-                status, members, _ = ask(
+                status, fields, _ = ask(
                     port, "POST", "/v1/runs", body, {"Idempotency-Key": "order-7", "Prefer": "wait=20"}
                 )
             except (OSError, http.client.HTTPException):
                 number += 1  # that gateway is dead: ask the other one
                 continue
             if status == 200:
-                return members["run"], members["output"]
-            assert status in (202, 409, 503), members
+                return fields["run"], fields["output"]
+            assert status in (202, 409, 503), fields
 
     with ThreadPoolExecutor(100) as threads:
         answers = [threads.submit(start, number) for number in range(100)]
@@ -91,8 +91,8 @@ def test_one_key_is_one_run_whoever_dies(whole: Whole) -> None:
     assert len(found) == 1
     assert {output for _, output in found} == {"once"}
     assert ask(gateways[1][1], "GET", "/v1/records/once")[1]["value"] == "!"
-    _, members, headers = ask(gateways[1][1], "POST", "/v1/runs", body, {"Idempotency-Key": "order-7"})
-    assert {members["run"]} == {run for run, _ in found}
+    _, fields, headers = ask(gateways[1][1], "POST", "/v1/runs", body, {"Idempotency-Key": "order-7"})
+    assert {fields["run"]} == {run for run, _ in found}
     assert headers["Idempotent-Replayed"] == "true"
     other = {"input": "other", "operators": ["Writes"]}
     assert ask(gateways[1][1], "POST", "/v1/runs", other, {"Idempotency-Key": "order-7"})[0] == 422
@@ -110,8 +110,8 @@ def test_records_with_preconditions(port: int) -> None:
     assert ask(port, "PUT", path, {"value": "2"}, {"If-None-Match": "*"})[0] == 409
     status, _, headers = ask(port, "PUT", path, {"value": "2"}, {"If-Match": first})
     assert status == 200
-    status, members, _ = ask(port, "PUT", path, {"value": "3"}, {"If-Match": first})
-    assert (status, members["value"], f'"{members["version"]}"') == (412, "2", headers["ETag"])
+    status, fields, _ = ask(port, "PUT", path, {"value": "3"}, {"If-Match": first})
+    assert (status, fields["value"], f'"{fields["version"]}"') == (412, "2", headers["ETag"])
     assert ask(port, "GET", path)[1] == {"key": "a/b é", "value": "2", "version": headers["ETag"].strip('"')}
     assert [each["value"] for each in ask(port, "GET", f"{path}/versions")[1]["versions"]] == ["2", "1"]
     assert ask(port, "GET", "/v1/records?prefix=a/b")[1]["records"][0]["key"] == "a/b é"
@@ -122,19 +122,19 @@ def test_records_with_preconditions(port: int) -> None:
 
 def test_runs(port: int) -> None:
     """A run is there at once, and never lost; its failure is an outcome, not an error."""
-    status, members, headers = ask(port, "POST", "/v1/runs", {"input": "1", "operators": ["Sleeps"]})
-    assert (status, headers["Location"]) == (201, f"/v1/runs/{members['run']}")
+    status, fields, headers = ask(port, "POST", "/v1/runs", {"input": "1", "operators": ["Sleeps"]})
+    assert (status, headers["Location"]) == (201, f"/v1/runs/{fields['run']}")
     assert ask(port, "GET", headers["Location"])[1]["state"] == "going on"
     assert ask(port, "GET", f"{headers['Location']}?wait=20")[1]["output"] == "1"
     failed = {"input": "x", "operators": ["Fails"]}
-    status, members, _ = ask(port, "POST", "/v1/runs", failed, {"Prefer": "wait=20"})
-    assert (status, members.get("state"), members.get("operator")) == (200, "failed", "Fails"), members
-    status, members, headers = ask(
+    status, fields, _ = ask(port, "POST", "/v1/runs", failed, {"Prefer": "wait=20"})
+    assert (status, fields.get("state"), fields.get("operator")) == (200, "failed", "Fails"), fields
+    status, fields, headers = ask(
         port, "POST", "/v1/runs", {"input": "20", "operators": ["Sleeps"]}, {"Prefer": "wait=0.1"}
     )
     assert status == 202
     assert ask(port, "POST", f"{headers['Location']}/cancel")[1]["cancelled"]
-    assert ask(port, "GET", "/v1/runs?state=failed&limit=1")[1]["runs"][0]["run"] == members["run"]
+    assert ask(port, "GET", "/v1/runs?state=failed&limit=1")[1]["runs"][0]["run"] == fields["run"]
     assert ask(port, "GET", "/v1/runs/r1-nobody")[0] == 404
 
 
@@ -396,8 +396,8 @@ def test_if_match_fails_where_there_is_no_etag(port):
 
 
 def test_a_sixth_cron_field_gets_a_warning(port):
-    members = ask(port, "PUT", "/v1/schedules/six", {"operators": ["Sleeps"], "cron": "0 3 * * * *"})[1]
-    assert "runs hourly" in members["warning"]
+    fields = ask(port, "PUT", "/v1/schedules/six", {"operators": ["Sleeps"], "cron": "0 3 * * * *"})[1]
+    assert "runs hourly" in fields["warning"]
 
 
 def test_numbers_in_an_input_keep_their_digits(port):

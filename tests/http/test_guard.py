@@ -57,5 +57,5 @@ def test_who_has_shown_nothing_is_asked_to() -> None:
     short = lacking(Permission.RUNNER, granted(Permission.VIEWER))
     assert short is not None
     assert short.status == 403
-    assert "runner" in json.dumps(short.members)
+    assert "runner" in json.dumps(short.fields)
     assert lacking(Permission.RUNNER, granted(Permission.ADMIN)) is None

@@ -23,5 +23,5 @@ def test_only_an_explicit_false_skips_a_paused_queue(dida_client, options, is_qu
     route, words = match("POST", "", ("v1", "runs"))
     body = parsed(route.body, {"operators": ["send"], "input": "", **options}, "body")
     request = Exchange(dida_client._talk, words, {}, None, body, None, Caller(EVERYTHING, "alice"))
-    run = dida_client.find(dida_client._drive(route.answer(request)).members["run"])
+    run = dida_client.find(dida_client._drive(route.answer(request)).fields["run"])
     assert (run.status().get("phase") == "queued") == is_queued

@@ -18,6 +18,6 @@ def test_the_unset_fields_of_the_first_run_stay_unset(new):
     body = {"operators": ["update"], "input": first["input"], "input_form": first["input_form"]}
     route, words = match("POST", "", ("v1", "runs"))
     request = Exchange(new._talk, words, {}, None, parsed(route.body, body, "body"), None, Caller(EVERYTHING, "alice"))
-    again = new._drive(route.answer(request)).members["run"]
+    again = new._drive(route.answer(request)).fields["run"]
     assert again != first["run"]
     assert new.find(again).value() == {"price": 3}

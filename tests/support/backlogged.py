@@ -106,8 +106,8 @@ class BackloggedLeader(replay.Replay):
             self._turn(0.005)
 
     def _line(self, input, operator, **options):
-        members = {"durable": True, "id": f"0123456789abcdef:{next(self._numbers)}", "retry": False} | options
-        return f"run {json.dumps(input)} {operator} {json.dumps(members)}"
+        fields = {"durable": True, "id": f"0123456789abcdef:{next(self._numbers)}", "retry": False} | options
+        return f"run {json.dumps(input)} {operator} {json.dumps(fields)}"
 
     def send(self, input, operator=TASK, **options):
         """Start a run, and return its id once it has got as far as it can."""

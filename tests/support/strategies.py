@@ -108,7 +108,7 @@ def _of_type(hint: Any, limits: msgspec.Meta | None = None) -> Strategy:
     if hasattr(hint, "_fields") and hint is not Version:
         return st.builds(hint, *map(_of_type, get_type_hints(hint).values()))
     if hint is msgspec.Raw:
-        return objects.map(lambda members: msgspec.Raw(msgspec.json.encode(members)))
+        return objects.map(lambda fields: msgspec.Raw(msgspec.json.encode(fields)))
     if limits.pattern is not None:
         return st.from_regex(
             limits.pattern.removesuffix("$"), fullmatch=True, alphabet=st.characters(max_codepoint=127)

@@ -92,8 +92,8 @@ def ask(uid, port, text):
         return replies.read()
 
 
-def post(uid, machine, path, members, *headers):
-    body = json.dumps(members)
+def post(uid, machine, path, fields, *headers):
+    body = json.dumps(fields)
     head = [f"POST {path} HTTP/1.0", "Content-Type: application/json", f"Content-Length: {len(body)}", *headers]
     return ask(uid, port_of(read_state(machine.folder / ".dida").http), "\r\n".join([*head, "", body]))
 

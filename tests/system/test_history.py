@@ -94,8 +94,8 @@ class System:
 
     def has_copied(self, id, source):
         with suppress(Unavailable):  # it has no archive yet
-            members = json.dumps({"cursors": Archive(self.folder / id, 0, 0).cursors()})
-            return not object_of(self.nodes[source].ask(f"pull-history other {members}"))["entries"]
+            fields = json.dumps({"cursors": Archive(self.folder / id, 0, 0).cursors()})
+            return not object_of(self.nodes[source].ask(f"pull-history other {fields}"))["entries"]
 
     def replace(self, id, successor):
         self.nodes[id].kill()

@@ -47,12 +47,12 @@ def test_a_step_that_is_close_to_its_deadline_is_reported_at_once(worker):
 
 
 @pytest.mark.parametrize(
-    ("members", "reported"), [(None, None), ({}, {"time": 1000.0}), ({"time": 1000.5}, {"time": 1000.5})]
+    ("fields", "reported"), [(None, None), ({}, {"time": 1000.0}), ({"time": 1000.5}, {"time": 1000.5})]
 )
-def test_the_report_has_the_time_that_the_flow_saw(worker, members, reported):
+def test_the_report_has_the_time_that_the_flow_saw(worker, fields, reported):
     work, effect = after_the_step(worker, left=60.0)
     assert isinstance(effect, TakeTurn)
-    assert work.send(members).message.turned == reported
+    assert work.send(fields).message.turned == reported
 
 
 def test_the_report_waits_only_briefly_for_a_slow_flow(worker):

@@ -72,8 +72,8 @@ def _taken_regardless(turns: Turns, child: Any, step: Any, stop: bool, journalle
         turns.on_reply(sent, reply)
 
 
-def _with_another_time(with_turn: Any, outcomes: Outcomes, ended: Any, members: Any) -> Any:
-    return with_turn(outcomes, ended, members | {"time": members["time"] + 0.001})
+def _with_another_time(with_turn: Any, outcomes: Outcomes, ended: Any, fields: Any) -> Any:
+    return with_turn(outcomes, ended, fields | {"time": fields["time"] + 0.001})
 
 
 def _unchecked(request: Any, *arguments: Any) -> Any:

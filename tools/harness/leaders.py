@@ -149,10 +149,10 @@ class LeadingScheduler:
     def report(self, message):
         return self.start(self.machine.on_report(message))
 
-    def end(self, request, **members):
+    def end(self, request, **fields):
         """Report that a worker has executed a step."""
         chain = request.chain_with(output="out")
-        return self.report(Ended(run=request.meta.run, chain=chain, epoch=request.epoch, **members))
+        return self.report(Ended(run=request.meta.run, chain=chain, epoch=request.epoch, **fields))
 
     def performed(self, kind):
         return [each for each in self.effects if isinstance(each, kind)]

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.offers import WorkerOffer
-from dida.protocols.wire.specs import NO_OPTIONS, reply_members
+from dida.protocols.wire.specs import NO_OPTIONS, reply_fields
 from dida.worker.runner.code.loading import OperatorFolder
 
 _CURRENT_RELEASE = {"format": LEDGER_FORMAT}
 _NO_CODE = {
-    **reply_members({}, (), ()),
+    **reply_fields({}, (), ()),
     "classes": (),
     "unable": {},
     "broken": False,

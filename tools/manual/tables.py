@@ -187,8 +187,8 @@ def value(default: Any) -> str:
     return msgspec.json.encode(default).decode()
 
 
-def member(name: str, hint: Any, default: Any) -> str:
-    """A member of an object: name, type, and its default (or that it may not be left out)."""
+def field(name: str, hint: Any, default: Any) -> str:
+    """A field of an object: name, type, and its default (or that it may not be left out)."""
     if default is msgspec.NODEFAULT:
         return f"`{name}:{said(hint)}`"
     optional = get_origin(hint) in (Union, types.UnionType)
@@ -199,7 +199,7 @@ def member(name: str, hint: Any, default: Any) -> str:
 
 
 def arguments_of(kind: type[Request]) -> list[str]:
-    """The words (those that are not just strings) and members of a verb."""
+    """The words (those that are not just strings) and fields of a verb."""
     form = form_of(kind)
     hints = get_type_hints(kind, include_extras=True)
     parts = []
@@ -211,18 +211,16 @@ def arguments_of(kind: type[Request]) -> list[str]:
         given = "" if default in (None, msgspec.NODEFAULT) else f"={value(default)}"
         if hint is not str:
             parts.append(f"`{word.upper()}:{said(hint)}{given}`")
-    parts += [
-        member(name, hints[attribute], default) for name, attribute, default in form.members if name != "deadline"
-    ]
+    parts += [field(name, hints[attribute], default) for name, attribute, default in form.fields if name != "deadline"]
     return parts
 
 
 def common_fields(base: type[Request], example: type[Request]) -> list[str]:
-    """The members that `example` inherits from `base`, which is not a verb itself."""
+    """The fields that `example` inherits from `base`, which is not a verb itself."""
     hints = get_type_hints(example, include_extras=True)
     return [
-        member(name, hints[attribute], default)
-        for name, attribute, default in form_of(example).members
+        field(name, hints[attribute], default)
+        for name, attribute, default in form_of(example).fields
         if attribute in base.__struct_fields__ and name != "deadline"
     ]
 
@@ -285,7 +283,7 @@ def verb_table(name: str, old: Iterable[str]) -> list[str]:
 
 
 def shape_table(name: str) -> list[str]:
-    """Objects (or arrays) that are members of requests and replies."""
+    """Objects (or arrays) that are fields of requests and replies."""
     lines = [row("shape", "fields"), "| --- | --- |"]
     if name == "storage":
         lines.append(row("*Update*", "; ".join(UPDATE_FIELDS)))
@@ -304,7 +302,7 @@ def shape_table(name: str) -> list[str]:
             ]
             fields = [(name, msgspec.NODEFAULT if default is attrs.NOTHING else default) for name, default in fields]
         ordered = bool(getattr(getattr(kind, "__struct_config__", None), "array_like", False))
-        parts = "; ".join(member(n, hints[n], d) for n, d in fields)
+        parts = "; ".join(field(n, hints[n], d) for n, d in fields)
         lines.append(row(f"*{kind.__name__}*", f"array: {parts}" if ordered else parts))
     return lines
 

@@ -93,19 +93,19 @@ class Client:
 
     def _attempt(self, event: Event, retry: bool) -> bool:
         """One try at one node; whether the operation has ended."""
-        members: dict[str, Any] = {"after": self.after, "deadline": DEADLINE}
+        fields: dict[str, Any] = {"after": self.after, "deadline": DEADLINE}
         words = [event.verb, event.key]
         if event.verb == "read":
-            members["latest"] = event.latest
+            fields["latest"] = event.latest
         else:
-            members.update(id=f"{self.name}-{self.life}:{self.number}", retry=retry, lowest=self.number)
+            fields.update(id=f"{self.name}-{self.life}:{self.number}", retry=retry, lowest=self.number)
             words += [event.old, event.value] if event.old is not None else [event.value]  # type: ignore[list-item]
         asked = time.monotonic()
         try:
             if self._connection is None:
                 self._node = self.rng.choice(list(self.cluster.nodes))
                 self._connection = self.cluster.nodes[self._node].connect(timeout=DEADLINE + SLACK)
-            reply = self._connection.ask(f"{' '.join(words)} {json.dumps(members)}")
+            reply = self._connection.ask(f"{' '.join(words)} {json.dumps(fields)}")
             if not self.cluster.nodes[self._node].paused_since(asked):
                 self.slowest = max(self.slowest, time.monotonic() - asked)
         except TimeoutError:

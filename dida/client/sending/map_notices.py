@@ -27,17 +27,17 @@ def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> No
     The arguments are left out if they are sensitive, or if the input is in the blob store. `advice` is given if the
     item failed in an earlier start of the map.
     """
-    members = problem.outcome.members
+    fields = problem.outcome.members
     parts = [f"item {number} of {map_name}"]
-    if not members.get("sensitive") and (arguments := _arguments(members)):
+    if not fields.get("sensitive") and (arguments := _arguments(fields)):
         parts.append(map_name.rpartition(".")[0] + arguments)
     if advice:
         parts.append(f"failed in an earlier start ({advice})")
     problem.args = (f"{', '.join(parts)}: {problem}",)
 
 
-def _arguments(members: Mapping[str, Any]) -> str:
-    input, form = members.get("input", ""), members.get("input_form", [""])[0]
+def _arguments(fields: Mapping[str, Any]) -> str:
+    input, form = fields.get("input", ""), fields.get("input_form", [""])[0]
     if value_reference(input):
         return ""
     if looks_secret(form.partition(":")[2]):  # the only parameter, whose name the call does not show

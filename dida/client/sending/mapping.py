@@ -57,10 +57,10 @@ class _Map(ABC):
         if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
             raise BadRequest(f"invalid concurrency {concurrency!r}: give a whole number of 1 or more")
         enqueuing.check_sender(function)
-        check_map_options(members := enqueuing.members_of(options))
-        resumption = Resumption(self._name, members, item_key, retry_failed)
+        check_map_options(fields := enqueuing.option_fields(options))
+        resumption = Resumption(self._name, fields, item_key, retry_failed)
         concurrency = concurrency or DEFAULT_CONCURRENCY
-        self._window = MapWindow(self._name, function, members, resumption, concurrency, return_exceptions)
+        self._window = MapWindow(self._name, function, fields, resumption, concurrency, return_exceptions)
         self._iterables = iterables
         is_in_memory = all(type(each) in (list, tuple, range, set, dict) for each in iterables)
         self._background_sender = _Meanwhile(self._window, may_block=not is_in_memory and test_client() is None)

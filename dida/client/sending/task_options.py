@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 from dida.base.adapters import install_outbox_hooks
 from dida.errors import BadRequest
 from dida.functions.warnings import collector
-from dida.protocols.wire.options import MAX_TAGS, documented, merged_options, to_members
+from dida.protocols.wire.options import MAX_TAGS, documented, merged_options, to_fields
 from dida.protocols.wire.runs import TASK_ID
 from dida.protocols.wire.settings import Duration
 
@@ -32,7 +32,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class _Block(NamedTuple):
-    members: Mapping[str, Any]
+    fields: Mapping[str, Any]
     attempt: object
     """Identifies the task attempt that entered the `with` block, if any.
 
@@ -54,7 +54,7 @@ def task_options(**options: Unpack[TaskOptions]) -> AbstractContextManager[None]
 
     Raises `TypeError` for an unknown option, and `BadRequest` for an invalid value.
     """
-    to_members(options, TaskOptions)  # it refuses the other run options
+    to_fields(options, TaskOptions)  # it refuses the other run options
     return _Options(options)
 
 
@@ -69,23 +69,23 @@ class _Options(AbstractContextManager[None]):
 
     def __enter__(self) -> None:
 
-        members = {name: value for name, value in merged_options(current_options(), self._options).items() if value}
-        _check(members)
+        fields = {name: value for name, value in merged_options(current_options(), self._options).items() if value}
+        _check(fields)
         if "django.db" in sys.modules:
             _prepare_commit_hooks()
-        _block.set(_Block(members, collector.get_own(), _block.get()))
+        _block.set(_Block(fields, collector.get_own(), _block.get()))
 
     def __exit__(self, *details: object) -> None:
         block = _block.get()
         _block.set(block.outer if block else None)
 
 
-def _check(members: Mapping[str, Any]) -> None:
-    if "debounce" in members and "unique" not in members:
+def _check(fields: Mapping[str, Any]) -> None:
+    if "debounce" in fields and "unique" not in fields:
         raise BadRequest("debounce needs a unique key")
-    if "max_wait" in members and "debounce" not in members:
+    if "max_wait" in fields and "debounce" not in fields:
         raise BadRequest("max_wait needs debounce")
-    tags = members.get("tags", {})
+    tags = fields.get("tags", {})
     if TASK_ID in tags:
         raise BadRequest(f"the tag {TASK_ID} is reserved for the id of a Celery task: use another name")
     if len(tags) >= MAX_TAGS:
@@ -104,7 +104,7 @@ def current_options() -> Mapping[str, Any]:
     The result is empty if there is no block, or if it was entered outside the running task attempt.
     """
     block = _block.get()
-    return block.members if block is not None and block.attempt is collector.get_own() else {}
+    return block.fields if block is not None and block.attempt is collector.get_own() else {}
 
 
 def is_in_block() -> bool:
@@ -112,9 +112,9 @@ def is_in_block() -> bool:
     return _block.get() is not None
 
 
-def call_with_options(members: Mapping[str, Any], send: Callable[[], object]) -> None:
+def call_with_options(fields: Mapping[str, Any], send: Callable[[], object]) -> None:
     """Call a function with exactly these options, which `current_options` has returned earlier."""
-    token = _block.set(_Block(members, collector.get_own(), None))
+    token = _block.set(_Block(fields, collector.get_own(), None))
     try:
         send()
     finally:

@@ -12,7 +12,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.functions.definition import Definition, Options, check_option_names, declare
-from dida.protocols.wire.options import RunOptions, documented, to_members
+from dida.protocols.wire.options import RunOptions, documented, to_fields
 
 if TYPE_CHECKING:
     from dida.client import awaited, sync
@@ -55,7 +55,7 @@ class Enqueuer(Generic[F_co]):
 
         These options override those of `dida.task_options`. Raises `BadRequest` for an invalid value.
         """
-        to_members(options, RunOptions)  # a mistake is reported where it is written
+        to_fields(options, RunOptions)  # a mistake is reported where it is written
         return Enqueuer(self._function, (*self._options, options))
 
     @overload

@@ -214,24 +214,24 @@ class CausalContext(Struct):
             if len(self.records) < MAX_RECORDS:
                 self.records[Access(how, key, version)] = None
 
-    def on_reply(self, members: Mapping[str, Any]) -> None:
+    def on_reply(self, fields: Mapping[str, Any]) -> None:
         """Merge the timestamp of a reply into `after`."""
-        after = members.get("after")
+        after = fields.get("after")
         if isinstance(after, dict):
             merge_into(self.after, after)
-        if "run" in members:  # a run's timestamp may be old, and name updates that are known to be lost
-            if "lost" in members:
-                self.on_lost(members)
+        if "run" in fields:  # a run's timestamp may be old, and name updates that are known to be lost
+            if "lost" in fields:
+                self.on_lost(fields)
             for stream in [stream for stream in self.after if stream in self._gone]:
                 del self.after[stream]
 
-    def on_lost(self, members: Mapping[str, Any]) -> bool:
+    def on_lost(self, fields: Mapping[str, Any]) -> bool:
         """Handle a reply that reports lost updates, by removing them from the timestamp `after`.
 
         Later operations then do not fail because of the same loss. Return True if another operation of this client has
         already reported it. If `versions` is set, the updates are added to `lost`, and the result is always False.
         """
-        lost = members.get("lost")
+        lost = fields.get("lost")
         lost = lost if isinstance(lost, dict) else {}
         dropped = {stream: self.after.pop(stream) for stream in lost if stream in self.after}
         if self.versions is not None:

@@ -202,7 +202,7 @@ def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
         if not text.isprintable() or " [" in text or text[:1] in "[{":
             return _scan(line)
         words = text.split(None, MAX_WORDS)
-        members: dict[str, Any] = {} if at < 0 else _parse_json(line[at + 1 :])
+        fields: dict[str, Any] = {} if at < 0 else _parse_json(line[at + 1 :])
     except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
         return _scan(line)
     tag = None
@@ -212,7 +212,7 @@ def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
         return _scan(line)
     if len(words) > MAX_WORDS - (tag is not None):
         raise BadRequest(_MANY_WORDS)
-    return tag, words, members
+    return tag, words, fields
 
 
 def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
@@ -223,7 +223,7 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
         raise BadRequest(_not_utf8(problem)) from None
     tag = None
     words: list[str] = []
-    members: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     at, end = 0, len(text)
     may_guess = True
     while True:
@@ -252,7 +252,7 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
             raise BadRequest(_what_is_wrong(text, at))
         token = match[0]
         if token[0] == "{":
-            members = _json_at(text, at, end, "object")
+            fields = _json_at(text, at, end, "object")
         elif (control := (_NOT_IN_STRINGS if token[0] == '"' else _CONTROL).search(token)) is not None:
             raise BadRequest(_control_character(control[0], at + control.start()))
         elif token[0] == '"':
@@ -262,7 +262,7 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
         at = match.end()
     if not words:
         raise BadRequest("no verb: a line begins with one, try help")
-    return tag, words, members
+    return tag, words, fields
 
 
 def _usual_string(text: str, start: int) -> tuple[str, int] | None:
@@ -364,12 +364,12 @@ def decode(
     if len(line) > MAX_UNCHECKED_LINE_BYTES and _has_many_parts(line):
         raise BadRequest(f"the object has more than {MAX_PARTS} parts: send less")
     try:
-        tag, words, members = _split(line)
+        tag, words, fields = _split(line)
     except BadRequest:
         meant = as_meant(line)
         if meant == line:
             raise
-        tag, words, members = _split(meant)
+        tag, words, fields = _split(meant)
     kind = vocabulary.get(words[0])
     if kind is None:
         raise UnknownVerb(words[0])
@@ -380,32 +380,32 @@ def decode(
         if 0 < given < form.required and line.rstrip().endswith(b"}"):
             text += f"; {_QUOTE_JSON}"
         raise BadRequest(text)
-    if not members.keys() <= form.names:
-        unknown = [name for name in members if name not in form.names and name not in form.words[given:]]
+    if not fields.keys() <= form.names:
+        unknown = [name for name in fields if name not in form.names and name not in form.words[given:]]
         if unknown and kind.strict and kind.permission is not Permission.NODE:
             raise BadRequest(
                 f"unknown member {unknown[0][:MAX_NAME]!r}: {form.verb} takes {', '.join(sorted(form.names))}"
             )
         for name in unknown:
-            del members[name]
+            del fields[name]
         if ignored is not None and kind.permission is not Permission.NODE:
             ignored += [name[:MAX_NAME] for name in unknown[:MAX_IGNORED]]
     try:
         if (decoder := _decoder(kind)) is not None:
-            return tag, decoder.decode(_json(members))
-        if not members and given <= form.plain:
+            return tag, decoder.decode(_json(fields))
+        if not fields and given <= form.plain:
             return tag, kind(*words[1:])
         if form.rest:
             plain = len(form.words) - 1
-            members[form.words[-1]] = words[1 + plain :]
+            fields[form.words[-1]] = words[1 + plain :]
             words = words[: 1 + plain]
-        members.update(zip(form.words, words[1:], strict=False))
-        return tag, msgspec.convert(members, kind, strict=False, dec_hook=_read)  # noqa: TID251 - prepared by _decoder
+        fields.update(zip(form.words, words[1:], strict=False))
+        return tag, msgspec.convert(fields, kind, strict=False, dec_hook=_read)  # noqa: TID251 - prepared by _decoder
     except ValueError as problem:
         raise BadRequest(f"{_validation_error_text(problem, form)}; expected: {form.usage}") from None
 
 
-def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, type[Request]]) -> Request:
+def decode_wordless(verb: str, fields: msgspec.Raw, vocabulary: Mapping[str, type[Request]]) -> Request:
     """Decode a node-to-node request that has only a verb and an object. Raises BadRequest or UnknownVerb."""
     kind = vocabulary.get(verb)
     if kind is None:
@@ -414,9 +414,9 @@ def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, ty
     if decoder is None:
         raise BadRequest(f"{verb} does not share a line: send it alone")
     try:
-        return decoder.decode(members)
+        return decoder.decode(fields)
     except (ValueError, RecursionError):
-        return decode(b"%b %b" % (verb.encode(), members), vocabulary)[1]  # it describes the error
+        return decode(b"%b %b" % (verb.encode(), fields), vocabulary)[1]  # it describes the error
 
 
 def _has_many_parts(line: bytes) -> bool:
@@ -456,8 +456,8 @@ def _validation_error_text(problem: Exception, form: Form) -> str:
     """Return msgspec's error text, with the field named as in the usage line."""
     text, _, where = str(problem).partition(" - at `")
     attribute = where.rpartition("$")[2].strip("`.")
-    member = next((name for name, own, _ in form.members if own == attribute), attribute)
-    name = member.upper() if member in form.words else member
+    field_name = next((name for name, own, _ in form.fields if own == attribute), attribute)
+    name = field_name.upper() if field_name in form.words else field_name
     if text.startswith("Invalid enum value"):
         text = f"{text.rpartition(' ')[2]} is not a valid value: expected a number or all"
     return f"{name}: {_lower(text)}" if name else _lower(text)
@@ -478,24 +478,24 @@ def encode(request: Request, tag: str | None = None) -> bytes:
         else:
             words.append(str(value))
     rest = {
-        name: value for name, attribute, default in form.members if (value := getattr(request, attribute)) != default
+        name: value for name, attribute, default in form.fields if (value := getattr(request, attribute)) != default
     }
     return _line(tag, form.verb, words, rest)
 
 
-def wordless(verb: str, members: bytes, tag: str | None = None) -> bytes:
-    """Return the line for a verb that has no words, given its encoded JSON object as `members`."""
+def wordless(verb: str, fields: bytes, tag: str | None = None) -> bytes:
+    """Return the line for a verb that has no words, given its encoded JSON object as `fields`."""
     line = verb.encode() if tag is None else b"#%b %b" % (tag.encode(), verb.encode())
-    return line if members == b"{}" else b"%b %b" % (line, members)
+    return line if fields == b"{}" else b"%b %b" % (line, fields)
 
 
 class _WithEpoch(msgspec.Struct, frozen=True):
     epoch: Epoch = FIRST
 
 
-def epoch_in(members: Mapping[str, Any]) -> Epoch:
+def epoch_in(fields: Mapping[str, Any]) -> Epoch:
     """Return the epoch that the object of a reply names."""
-    return structure(members, _WithEpoch).epoch
+    return structure(fields, _WithEpoch).epoch
 
 
 def with_ignored(reply: Reply, ignored: Sequence[str]) -> Reply:
@@ -515,10 +515,10 @@ def encode_reply(reply: Reply, tag: str | None = None) -> bytes:
     return _line(tag, first, reply.words, reply.object)
 
 
-def encode_object(members: Mapping[str, Any] | list[Any] | msgspec.Struct) -> bytes:
+def encode_object(fields: Mapping[str, Any] | list[Any] | msgspec.Struct) -> bytes:
     """Encode the JSON object that ends a line. Raises BadRequest if it has lone surrogates."""
     try:
-        return _json(members)
+        return _json(fields)
     except UnicodeEncodeError:
         raise BadRequest(SURROGATES) from None
 
@@ -553,13 +553,13 @@ def decode_object(text: bytes, shape: type[_Shape]) -> _Shape:
         raise BadRequest(_lower(problem)) from None
 
 
-def _line(tag: str | None, first: str, words: Sequence[str], members: Mapping[str, Any]) -> bytes:
+def _line(tag: str | None, first: str, words: Sequence[str], fields: Mapping[str, Any]) -> bytes:
     try:
         text = " ".join([first, *map(quote, words)]) if words else first
         line = (text if tag is None else f"#{tag} {text}").encode()
     except UnicodeEncodeError:
         raise BadRequest(SURROGATES) from None
-    return b"%b %b" % (line, encode_object(members)) if members else line
+    return b"%b %b" % (line, encode_object(fields)) if fields else line
 
 
 _Shape = TypeVar("_Shape")
@@ -570,22 +570,22 @@ def decode_reply(line: bytes) -> tuple[str | None, Reply]:
     match = _WORDLESS.match(line)
     if match is not None and match[2] == b"ok":
         try:
-            members = _parse_json(line[match.end() :])
-            return (match[1].decode() if match[1] is not None else None), Ok((), members)
+            fields = _parse_json(line[match.end() :])
+            return (match[1].decode() if match[1] is not None else None), Ok((), fields)
         except (ValueError, RecursionError):
             pass  # the error is described below
-    tag, words, members = _split(line)
+    tag, words, fields = _split(line)
     if words[0] == "ok":
-        return tag, Ok(tuple(words[1:]), members)
+        return tag, Ok(tuple(words[1:]), fields)
     if words[0] == "no":
-        return tag, No(tuple(words[1:]), members)
+        return tag, No(tuple(words[1:]), fields)
     if words[0] == "error" and len(words) > 1:
-        return tag, Error(words[1], tuple(words[2:]), members)
+        return tag, Error(words[1], tuple(words[2:]), fields)
     raise BadRequest(f"{words[0]!r} is not the beginning of a reply: expected ok, no or error CODE")
 
 
 def structure(
-    members: Mapping[str, Any], shape: type[_Shape], what: str = "unexpected reply", strict: bool = True
+    fields: Mapping[str, Any], shape: type[_Shape], what: str = "unexpected reply", strict: bool = True
 ) -> _Shape:
     """Convert a decoded JSON object to `shape`, an attrs or msgspec class.
 
@@ -593,7 +593,7 @@ def structure(
     as a string.
     """
     try:
-        return decoding.convert(members, shape, strict=strict, dec_hook=_read)
+        return decoding.convert(fields, shape, strict=strict, dec_hook=_read)
     except (ValueError, RecursionError) as problem:
         raise BadRequest(f"{what}: {_lower(problem)}") from None
 

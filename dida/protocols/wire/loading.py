@@ -30,9 +30,9 @@ class Loading(Struct):
     slices: int = 0
 
 
-def progress_in(members: Mapping[str, Any]) -> int:
+def progress_in(fields: Mapping[str, Any]) -> int:
     """Return a number that rises while a leader loads its ledger, or 0 if the reply has no `loading` field."""
-    loading = members.get(LOADING)
+    loading = fields.get(LOADING)
     return 1 + int(loading["rows"]) + int(loading["slices"]) if loading else 0
 
 

@@ -135,7 +135,7 @@ def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] 
     return tables | {"more_specs": {name: spec for name, spec in specs.items() if expressed.get(name) != spec}}
 
 
-def reply_members(specs: Specs, operators: Collection[str], patterns: Iterable[str]) -> dict[str, Any]:
+def reply_fields(specs: Specs, operators: Collection[str], patterns: Iterable[str]) -> dict[str, Any]:
     """Convert specs to fields of a worker's reply to `operators`.
 
     The compute engine that a task needs is left out. The reply already lists the operators whose engine is missing.
@@ -143,10 +143,10 @@ def reply_members(specs: Specs, operators: Collection[str], patterns: Iterable[s
     specs = {name: replace(spec, engine="") if spec.engine else spec for name, spec in specs.items()}
     specs = {name: spec for name, spec in specs.items() if name in operators or spec != NO_OPTIONS}
     tables = tables_of(specs, operators, patterns)
-    return {member: to_builtins(tables[name]) for name, member in _IN_REPLY.items()}
+    return {field_name: to_builtins(tables[name]) for name, field_name in _IN_REPLY.items()}
 
 
-def tables_in_reply(members: Mapping[str, Any]) -> SpecTables:
-    """Reverse `reply_members`. Raises BadRequest."""
-    tables = {name: members[member] for name, member in _IN_REPLY.items() if member in members}
+def tables_in_reply(fields: Mapping[str, Any]) -> SpecTables:
+    """Reverse `reply_fields`. Raises BadRequest."""
+    tables = {name: fields[field_name] for name, field_name in _IN_REPLY.items() if field_name in fields}
     return structure(tables, SpecTables, "invalid tasks")

@@ -170,8 +170,8 @@ def entry_of(
     detail, length, items = whole, MAX_VALUE_CHARACTERS, MAX_LIST_ITEMS
     while not detail or len(detail) > (MAX_VALUE_CHARACTERS if detail is whole else MAX_DETAIL_BYTES):
         original = msgspec.json.decode(whole) if whole else msgspec.to_builtins(parts, enc_hook=str, str_keys=True)
-        members = _shortened(original, length, items)
-        detail = _encode(members | {"cut": members != original, "cut_text": is_output_cut})
+        fields = _shortened(original, length, items)
+        detail = _encode(fields | {"cut": fields != original, "cut_text": is_output_cut})
         if not items:
             break
         length, items = (length // 4, items) if length > 64 else (length, items // 2)
@@ -234,14 +234,14 @@ def listed(entry: Entry, record: str | None) -> dict[str, Any]:
 
     If a `record` key is given, add the versions of it that the run wrote. The entry must then include its `detail`.
     """
-    members: dict[str, Any] = msgspec.json.decode(entry.summary)
-    if TASK_ID in members.get("tags", ()) and members["input"].startswith("("):  # as release 0.4 has archived tasks
-        members.setdefault("arguments", members["input"])
+    fields: dict[str, Any] = msgspec.json.decode(entry.summary)
+    if TASK_ID in fields.get("tags", ()) and fields["input"].startswith("("):  # as release 0.4 has archived tasks
+        fields.setdefault("arguments", fields["input"])
     if record is not None:
         steps = msgspec.json.decode(entry.detail)["outcome"]["steps"]
         touches = (touch for step in steps for touch in step["records"])
-        members["wrote"] = [it["version"] for it in touches if it["key"] == record and it["how"] not in RunView.READS]
-    return members
+        fields["wrote"] = [it["version"] for it in touches if it["key"] == record and it["how"] not in RunView.READS]
+    return fields
 
 
 def answer(entry: Entry, request: Request, now: float) -> Ok:
@@ -249,19 +249,19 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
     detail, phase = msgspec.json.decode(entry.detail), ENDINGS[entry.ending]
     match request:
         case Result():
-            members = detail["outcome"] | {"archived": True} | ({"cut": True} if detail.get("cut") else {})
+            fields = detail["outcome"] | {"archived": True} | ({"cut": True} if detail.get("cut") else {})
             shown = msgspec.json.decode(entry.summary)["input"]
             beginning = shown.removesuffix("…").partition(MASK)[0]
-            if not members["input"].startswith(beginning):  # release 0.4 kept them only for lists
-                members.setdefault("arguments", summary_as_arguments(shown))
+            if not fields["input"].startswith(beginning):  # release 0.4 kept them only for lists
+                fields.setdefault("arguments", summary_as_arguments(shown))
             if now > entry.ended / 1000 + TIMESTAMP_TTL_SECONDS:
-                members["after"] = {}
-            if phase == DONE and (detail.get("cut_text") or "sensitive" in members):  # this is not its result
-                del members["after"]
-                kept = "a sensitive output is not" if "sensitive" in members else "only the beginning of its output is"
+                fields["after"] = {}
+            if phase == DONE and (detail.get("cut_text") or "sensitive" in fields):  # this is not its result
+                del fields["after"]
+                kept = "a sensitive output is not" if "sensitive" in fields else "only the beginning of its output is"
                 text = f"it has succeeded, but {OUTCOME_DROPPED}. In the archive {kept} kept: see dida show {entry.id}"
-                raise DidaError(NO_SUCH_RUN, entry.id, text, object=members | {"state": DONE, "output": detail["text"]})
-            return Ok((DONE if phase == DONE else FAILED, detail["text"]), members)
+                raise DidaError(NO_SUCH_RUN, entry.id, text, object=fields | {"state": DONE, "output": detail["text"]})
+            return Ok((DONE if phase == DONE else FAILED, detail["text"]), fields)
         case Tree():
             tree = detail["tree"] or {"run": entry.id, "total": 0, "counts": {}, "owed": 0, "children": []}
             found = [it for it in tree["children"] if it["number"] >= request.from_]

@@ -179,7 +179,7 @@ def encoded(kept: KeptRun) -> str:
 def decoded(text: str) -> KeptRun:
     """Parse the JSON that `encoded` has written. Raises BadRequest if it is not a valid run."""
     try:
-        members = msgspec.json.decode(text)
+        fields = msgspec.json.decode(text)
     except ValueError as problem:
         raise BadRequest(f"no run: {problem}") from None
-    return grammar.structure(members, KeptRun)
+    return grammar.structure(fields, KeptRun)

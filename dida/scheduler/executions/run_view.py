@@ -267,7 +267,7 @@ class RunView(Struct, frozen=True):
 
 
 def _step(step: Step) -> dict[str, object]:
-    members = {
+    fields = {
         "operator": step.operator,
         "worker": step.worker,
         "output": step.output,
@@ -277,7 +277,7 @@ def _step(step: Step) -> dict[str, object]:
         "why": step.why,
         "records": step.records,
     }
-    return members | {"printed": step.printed} if step.printed else members
+    return fields | {"printed": step.printed} if step.printed else fields
 
 
 def _optional(run: RunView) -> Mapping[str, object]:
@@ -298,12 +298,12 @@ def _optional(run: RunView) -> Mapping[str, object]:
         ("tags", run.tags),
         ("expected", run.is_expected),
     )
-    members: dict[str, object] = {member: value for member, value in optional if value}
+    fields: dict[str, object] = {field_name: value for field_name, value in optional if value}
     if run.call.sensitive:
-        members["sensitive"] = True
+        fields["sensitive"] = True
     elif run.has_sensitive_error:
-        members["sensitive_error"] = True
-    return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
+        fields["sensitive_error"] = True
+    return fields | {"durable": True, **to_builtins(run.durable)} if run.durable else fields
 
 
 def summary_as_arguments(text: str) -> str:
@@ -329,7 +329,7 @@ def summary(run: RunView) -> dict[str, object]:
         input = run.call.summary or run.input
         arguments = _task_arguments(run) or arguments_in(run.input, run.call.form)
     steps = run.chain[:MAX_OPERATORS_SHOWN]
-    members = {
+    fields = {
         "run": run.id,
         "state": run.state,
         "phase": run.phase,
@@ -343,7 +343,7 @@ def summary(run: RunView) -> dict[str, object]:
         **({"reason": cut(run.failure.reason, MAX_REASON)} if run.failure else {}),
         **_optional(run),
     }
-    return without_messages(members) if run.hides_errors else members
+    return without_messages(fields) if run.hides_errors else fields
 
 
 def brief(run: RunView) -> dict[str, object]:
@@ -366,7 +366,7 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
     """Return the JSON object of a `result` reply. `detail` adds further fields, such as the start and record values."""
     execution, failure = run.execution, run.failure
     plain = None if run.durable else execution
-    members: dict[str, object] = {
+    fields: dict[str, object] = {
         "run": run.id,
         "input": run.input,
         "steps": [_step(step) for step in run.steps],
@@ -376,45 +376,45 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         **_optional(run),
     }
     if run.steps and run.steps[-1].shape and run.state == DONE:
-        members["output_shape"] = run.steps[-1].shape
+        fields["output_shape"] = run.steps[-1].shape
     if arguments := _task_arguments(run):
-        members["arguments"] = arguments
+        fields["arguments"] = arguments
     if warnings := [
         *(run.durable.warnings if run.durable else ()),
         *(it for step in run.steps for it in step.warnings),
     ]:
-        members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
+        fields["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if run.failed_attempts:
-        members["failed_attempts"] = _failed_attempts(run)
+        fields["failed_attempts"] = _failed_attempts(run)
     if detail:
-        members |= {"start": run.start, "phase": run.phase}
+        fields |= {"start": run.start, "phase": run.phase}
         if run.call.form or run.call.shape:
-            members["input_form"] = [run.call.form, run.call.shape]
+            fields["input_form"] = [run.call.form, run.call.shape]
         if context := to_builtins(run.step_context):
-            members["step_context"] = context
+            fields["step_context"] = context
         if run.retry_problem:
-            members["retry_problem"] = run.retry_problem
+            fields["retry_problem"] = run.retry_problem
         if run.began:
-            members["began"] = run.began
+            fields["began"] = run.began
         if failure and failure.attempt:
-            members["attempt"] = failure.attempt
+            fields["attempt"] = failure.attempt
         if run.state != DONE:
-            members["remaining"] = [step.operator for step in run.chain[len(run.steps) :]]
+            fields["remaining"] = [step.operator for step in run.chain[len(run.steps) :]]
         if plain and plain.values:
-            members["values"] = [[key, version, value] for (key, version), value in plain.values.items()]
+            fields["values"] = [[key, version, value] for (key, version), value in plain.values.items()]
     if (
         run.current
         and execution
         and execution.reported_progress
         and execution.reported_progress[0] not in execution.confirmed
     ):
-        members["progress"] = {"done": execution.reported_progress[1], "total": execution.reported_progress[2]}
+        fields["progress"] = {"done": execution.reported_progress[1], "total": execution.reported_progress[2]}
     if plain and plain.lost_updates:
-        members["lost"] = plain.lost_updates
+        fields["lost"] = plain.lost_updates
     if failure and (failed := run.failed_step):
-        members |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
-        members |= {name: text for name in ("printed", "traceback") if (text := getattr(failure, name))}
-    return members
+        fields |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
+        fields |= {name: text for name in ("printed", "traceback") if (text := getattr(failure, name))}
+    return fields
 
 
 def result(run: RunView, detail: bool = False) -> Ok:
@@ -432,9 +432,9 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
     text = f"run {run.id} is still running{at}: ask again, or use a longer timeout"
     if not detail:
         return DidaError(errors.TIMED_OUT, text)
-    members = {"state": GOING_ON, **outcome(run, detail=True)}
+    fields = {"state": GOING_ON, **outcome(run, detail=True)}
     if step and step.worker and execution and not execution.unassigned and run.phase in ("queued", "running"):
-        members["current"] = {
+        fields["current"] = {
             "position": step.position,
             "operator": step.operator,
             "worker": step.worker,
@@ -442,13 +442,13 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
             "ms": round(max(0.0, now - execution.current_since) * 1000, 3),
         }
         if execution.wait and execution.wait.runs and not execution.wait.is_assumed:
-            members["awaits"] = list(execution.wait.runs)
+            fields["awaits"] = list(execution.wait.runs)
     if (
         execution
         and not run.durable
         and ((unsent := execution.unassigned or execution.redispatch_reason) or run.phase == "queued")
     ):
-        members["waiting_for"] = "a worker" if unsent else "a free thread"
+        fields["waiting_for"] = "a worker" if unsent else "a free thread"
         if unsent == NO_FREE_PROCESS:
-            members["waiting_for"] = "a free process of a worker"
-    return DidaError(errors.TIMED_OUT, text, object=members)
+            fields["waiting_for"] = "a free process of a worker"
+    return DidaError(errors.TIMED_OUT, text, object=fields)

@@ -179,15 +179,15 @@ class History:
 
     async def _scan(self, scan: figures.Scan) -> dict[str, Any]:
         """Run a scan over the runs in memory without blocking the reactor, and return the fields of the reply."""
-        members: dict[str, Any] = self._memory_warning
+        fields: dict[str, Any] = self._memory_warning
 
         def work() -> Iterator[None]:
-            members.update((yield from scan))
+            fields.update((yield from scan))
 
         await coiterate(work())
         if self._machine.election.active:  # a leader that was replaced meanwhile has skipped the durable runs
             self._machine.election.ledger()
-        return members
+        return fields
 
     async def _position_of(self, archiver: Archiver, name: str) -> Position:
         if run := self._executions.cursor(name):

@@ -24,7 +24,7 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
     waiting = waiting_without_slot(ledger)
     for queue in queues:
         queue["queued"] += waiting[queue["name"]]
-    for name, member, text in (
+    for name, field_name, text in (
         ("queue_depth", "queued", "Queued runs, including delayed ones, and started runs that wait for a worker."),
         ("queue_running", "running", "Runs that hold a slot."),
         ("queue_oldest_wait_seconds", "oldest_wait", "Age of the oldest run that is due."),
@@ -34,7 +34,7 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
         ("queue_late_seconds", "late", "The longest wait of a run that is due, with or without a slot."),
         ("queue_paused", "paused", "1 if the queue is paused."),
     ):
-        yield Metric(name, text, [({"queue": queue["name"]}, float(queue[member])) for queue in queues])
+        yield Metric(name, text, [({"queue": queue["name"]}, float(queue[field_name])) for queue in queues])
     schedules = [({"schedule": each["name"]}, each) for each in ledger.schedules.listing()]
     skipped = [(labels, each["skipped"]) for labels, each in schedules]
     yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)

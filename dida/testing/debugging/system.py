@@ -84,8 +84,8 @@ class DebugSystem(LocalSystem):
             case GetResults():
                 own = self.durable.ledger.results.page(request)
                 found = own if own["results"] else ask_leader(self._source, replace(request, wait=0.0))
-                members = {name: it for name, it in found.items() if name not in _REAL_SYSTEM_FIELDS}
-                return Ok((), members | {"hopeless": not found["results"]})
+                fields = {name: it for name, it in found.items() if name not in _REAL_SYSTEM_FIELDS}
+                return Ok((), fields | {"hopeless": not found["results"]})
         return super()._answer(request)
 
     def _print_run(self, request: Run) -> Ok:

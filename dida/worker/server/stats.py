@@ -34,7 +34,7 @@ class Stats:
 
     def report(self, with_totals: bool) -> dict[str, Any]:
         """Return the fields of the reply to `own-stats`. Only a worker whose code uses the pool has `processes`."""
-        members: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "hostname": socket.gethostname(),
             "pid": os.getpid(),
             "uptime": round(self._now() - self._began),
@@ -42,10 +42,10 @@ class Stats:
         }
         manifest = self._versions.manifest or Manifest()
         if any(spec.is_pooled for spec in manifest.specs.values()):
-            members["concurrency"] = self._operators.processes.size
-            members["processes"] = self._versions.pool_pids
+            fields["concurrency"] = self._operators.processes.size
+            fields["processes"] = self._versions.pool_pids
             own_limit = self._operators.runner_settings.limits.steps
-            members["max_steps"] = own_limit or (manifest.pool.steps if manifest.pool else 0)
+            fields["max_steps"] = own_limit or (manifest.pool.steps if manifest.pool else 0)
         if with_totals:
-            members["totals"] = dict(self._totals)
-        return members
+            fields["totals"] = dict(self._totals)
+        return fields

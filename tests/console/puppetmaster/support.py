@@ -24,8 +24,8 @@ class Peer(NodeCommands):
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, WorkerDebug, Slow, AddWorker, AddStorage)
 
-    def __init__(self, id: str, role: str, pid: int, **members: Any) -> None:
-        self.members = {"id": id, "role": role, "pid": pid, "ready": True, **members}
+    def __init__(self, id: str, role: str, pid: int, **fields: Any) -> None:
+        self.fields = {"id": id, "role": role, "pid": pid, "ready": True, **fields}
         self.knows: dict[str, list[dict[str, Any]]] = {}
         self.port = Port(the_reactor(), self)
         self.debug: list[WorkerDebug] = []
@@ -36,7 +36,7 @@ class Peer(NodeCommands):
         return self.port.address
 
     def cmd_status(self, request: Status) -> Answer:
-        return ok(**self.members)
+        return ok(**self.fields)
 
     def cmd_system(self, request: System) -> Answer:
         return ok(**self.knows)

@@ -87,7 +87,7 @@ def test_a_word_written_as_json_is_that_word(key: str, value: str) -> None:
 
 @given(st.sampled_from(KINDS), st.data())
 def test_blanks_and_unknown_members_change_nothing(kind: type[Request], data: st.DataObject) -> None:
-    """Between the tokens of a line any run of blanks and tabs may stand; unknown members are ignored, unless the
+    """Between the tokens of a line any run of blanks and tabs may stand; unknown fields are ignored, unless the
     verb is strict."""
     request = data.draw(strategies.requests(kind))
     line = grammar.encode(request, "t").decode()
@@ -103,23 +103,23 @@ def test_blanks_and_unknown_members_change_nothing(kind: type[Request], data: st
 
 
 @given(strategies.objects, strategies.words)
-def test_the_quick_way_and_the_thorough_way_agree(members: dict[str, Any], words: tuple[str, ...]) -> None:
+def test_the_quick_way_and_the_thorough_way_agree(fields: dict[str, Any], words: tuple[str, ...]) -> None:
     """A line that is split in a few steps gives what scanning it token by token gives."""
-    line = grammar.encode_reply(Ok(words, members), "t")
+    line = grammar.encode_reply(Ok(words, fields), "t")
     assert grammar._split(line) == grammar._scan(line)
 
 
 @given(st.sampled_from([kind for kind in KINDS if not form_of(kind).words]), st.data())
 def test_an_object_read_in_one_go_is_the_same(kind: type[Request], data: st.DataObject) -> None:
-    """Whatever its members are, right or wrong, a line gives what it gives when it is taken apart first."""
-    _, _, members = grammar._split(grammar.encode(data.draw(strategies.requests(kind)), "t"))
-    for name in data.draw(st.lists(st.sampled_from([*members, "deadline"]), max_size=2)):
-        members[name] = data.draw(
+    """Whatever its fields are, right or wrong, a line gives what it gives when it is taken apart first."""
+    _, _, fields = grammar._split(grammar.encode(data.draw(strategies.requests(kind)), "t"))
+    for name in data.draw(st.lists(st.sampled_from([*fields, "deadline"]), max_size=2)):
+        fields[name] = data.draw(
             st.none() | st.integers() | st.floats(allow_nan=False) | st.text() | strategies.objects
         )
     found = []
     for blanks in (b" ", b"  "):
-        line = b"#t%b%b {%b" % (blanks, form_of(kind).verb.encode(), grammar.encode_object({"x": 1, **members})[1:])
+        line = b"#t%b%b {%b" % (blanks, form_of(kind).verb.encode(), grammar.encode_object({"x": 1, **fields})[1:])
         try:
             found.append(grammar.decode(line, vocabulary(kind)))
         except BadRequest as problem:

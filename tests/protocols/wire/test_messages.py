@@ -25,7 +25,7 @@ def test_a_form_is_read_off_the_usage_line() -> None:
     """Words in capitals are fields; brackets: may be left out; an ellipsis: all the rest; other fields are members."""
     form = form_of(Order)
     assert (form.verb, form.words, form.required, form.rest) == ("order", ("table", "waiter", "dish"), 2, True)
-    assert form.members == (("deadline", "deadline", 10.0), ("from", "from_", "kitchen"), ("notes", "notes", []))
+    assert form.fields == (("deadline", "deadline", 10.0), ("from", "from_", "kitchen"), ("notes", "notes", []))
 
 
 def test_plain_forms() -> None:

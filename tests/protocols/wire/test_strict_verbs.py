@@ -1,4 +1,4 @@
-"""Verbs that refuse unknown members."""
+"""Verbs that refuse unknown fields."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from dida.protocols.wire.grammar import decode
 from dida.protocols.wire.messages import Commit, vocabulary
 
 
-@pytest.mark.parametrize("member", ["check", "Checks", "write"])
-def test_commit_refuses_a_misspelt_member(member):
-    with pytest.raises(BadRequest, match=f"unknown member '{member}'.*checks"):
-        decode(f'commit {{"{member}": {{"a": "1.1"}}, "writes": {{"a": "x"}}}}'.encode(), vocabulary(Commit))
+@pytest.mark.parametrize("field", ["check", "Checks", "write"])
+def test_commit_refuses_a_misspelt_member(field):
+    with pytest.raises(BadRequest, match=f"unknown member '{field}'.*checks"):
+        decode(f'commit {{"{field}": {{"a": "1.1"}}, "writes": {{"a": "x"}}}}'.encode(), vocabulary(Commit))

@@ -44,7 +44,7 @@ def command(click_command, words):
 def http(method, path, **body):
     route, words = api.match(method, path, tuple(path.split("/")[1:]))
     asked = exchange.Exchange(d._talk, words, {}, None, exchange.parsed(route.body, body, "body"), None, None)
-    return d._drive(route.answer(asked)).members
+    return d._drive(route.answer(asked)).fields
 
 
 stored, put = {}, Table.put

@@ -25,8 +25,8 @@ def leader(monkeypatch):
     return LeadingScheduler()
 
 
-def answer_turn(leader, *commands, **members):
-    return leader.reply(leader.asked(Turn)[-1], Turned(commands, **members))
+def answer_turn(leader, *commands, **fields):
+    return leader.reply(leader.asked(Turn)[-1], Turned(commands, **fields))
 
 
 def calling(leader):

@@ -32,10 +32,10 @@ def packs_written(leader):
     return [keys for writes in commits if (keys := [key for key in writes if key.startswith("Pack/")])]
 
 
-def delete_all(leader, **members):
+def delete_all(leader, **fields):
     """The first is being committed while the others arrive."""
     leader.delay()
-    return [leader.start(leader.machine.results.put(PutResult(key, **members))) for key in ("other", *KEYS)][1:]
+    return [leader.start(leader.machine.results.put(PutResult(key, **fields))) for key in ("other", *KEYS)][1:]
 
 
 def test_further_deletions_wait_unacknowledged_for_the_next_batch(leader):

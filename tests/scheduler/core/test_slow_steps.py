@@ -41,12 +41,12 @@ def test_a_step_leaves_a_worker_that_answers_nothing_but_pings(leader):
     assert len({each.worker for each in executions(leader)}) == 2
 
 
-@pytest.mark.parametrize("members", [{}, {"ended": True}])
-def test_a_step_that_is_reported_late_is_not_repeated(leader, members):
+@pytest.mark.parametrize("fields", [{}, {"ended": True}])
+def test_a_step_that_is_reported_late_is_not_repeated(leader, fields):
     id, request = inherited(leader, late=3)
     wait(leader, 2)
     answer(leader, DidaError(TIMED_OUT))
-    answer(leader, Ok((), members))
+    answer(leader, Ok((), fields))
     wait(leader, 20)
     leader.end(request)
     assert (phase(leader, id), executions(leader)) == ("done", [])

@@ -22,12 +22,12 @@ class Stored(StoredLedger):
     def __init__(self, pack_rows=3, loose_rows=2):
         super().__init__(pack_rows=pack_rows, loose_rows=loose_rows)
 
-    def put(self, key, value="v", crowded=False, **members):
-        return self.ledger.results.put(PutResult(key, value, **members), self.wall, crowded)
+    def put(self, key, value="v", crowded=False, **fields):
+        return self.ledger.results.put(PutResult(key, value, **fields), self.wall, crowded)
 
-    def fill(self, count=5, prefix="k", **members):
+    def fill(self, count=5, prefix="k", **fields):
         for number in range(count):
-            self.put(f"{prefix}{number}", **members)
+            self.put(f"{prefix}{number}", **fields)
             self.advance()
 
     def page(self, *keys):
@@ -74,7 +74,7 @@ def test_the_kinds_of_packs_and_the_members_of_their_items_never_change(it):
 
 
 @pytest.mark.parametrize(
-    "members",
+    "fields",
     [
         {"finality": "interim"},
         {"group": "open"},
@@ -83,11 +83,11 @@ def test_the_kinds_of_packs_and_the_members_of_their_items_never_change(it):
         {"key": ""},
     ],
 )
-def test_what_may_change_or_names_a_blob_stays_loose(it, members):
-    it.put(**{"key": "first", **members})
+def test_what_may_change_or_names_a_blob_stays_loose(it, fields):
+    it.put(**{"key": "first", **fields})
     it.fill()
     assert it.packed == ["k0", "k1", "k2"]
-    assert it.read(members.get("key", "first"))
+    assert it.read(fields.get("key", "first"))
 
 
 def test_the_results_of_a_closed_group_are_packed_and_it_stays_closed(it):
@@ -317,8 +317,8 @@ def test_packing_changes_no_answer(seed, monkeypatch):
             for _ in range(rng.randrange(4)):
                 finality = rng.choice(("interim", "finished", "finished", "sealed"))
                 value, group = rng.choice((None, "", f"\n{rng.random()}", "v")), rng.choice(("", "", "", "g", "h"))
-                members = {"ttl": rng.choice((0.0, 20.0, 60.0)), "weight": 1, "sensitive": rng.random() < 0.02}
-                answers.append(it.put(rng.choice(keys), value, finality=finality, group=group, **members))
+                fields = {"ttl": rng.choice((0.0, 20.0, 60.0)), "weight": 1, "sensitive": rng.random() < 0.02}
+                answers.append(it.put(rng.choice(keys), value, finality=finality, group=group, **fields))
             if rng.random() < 0.1:
                 it.fail_over()
             it.advance(1.0)

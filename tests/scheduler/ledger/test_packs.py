@@ -61,7 +61,7 @@ def it():
 def test_a_pack_is_stored_as_lines_of_json_in_zlib_with_an_index_of_checksums(it):
     it.add(Item("é", "b", time=5.0, number=9), Item("c", time=2.0, number=4))
     row = json.loads(it.records["Pack/Item/1"])
-    data, index = (base64.b64decode(row.pop(member)) for member in ("data", "index"))
+    data, index = (base64.b64decode(row.pop(field)) for field in ("data", "index"))
     assert zlib.decompress(data).decode() == '{"name":"é","alias":"b","time":5.0,"number":9}\n' + (
         '{"name":"c","time":2.0,"number":4}'
     )

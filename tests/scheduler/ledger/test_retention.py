@@ -26,9 +26,9 @@ class Ended(StoredLedger):
         self.made = 0
         self.advance()
 
-    def job(self, id, input="in", age=0.0, phase=DONE, **members):
+    def job(self, id, input="in", age=0.0, phase=DONE, **fields):
         self.made += 1
-        return Job(id, input, ("a",), number=self.made, phase=phase, ended=self.wall - age, **members)
+        return Job(id, input, ("a",), number=self.made, phase=phase, ended=self.wall - age, **fields)
 
     def load(self, *rows):
         """Store rows, and let the next leader find them."""
@@ -135,15 +135,15 @@ OTHER_ROWS = {
 }
 
 
-@pytest.mark.parametrize("member", OTHER_ROWS)
+@pytest.mark.parametrize("field", OTHER_ROWS)
 @pytest.mark.parametrize("value", [BLOB, "x" * 1001], ids=["blob", "large"])
-def test_a_run_stays_a_row_if_another_of_its_rows_cannot_be_packed(value, member, monkeypatch):
+def test_a_run_stays_a_row_if_another_of_its_rows_cannot_be_packed(value, field, monkeypatch):
     monkeypatch.setattr(packing, "MAX_HISTORY_BYTES", 1000)
-    it, make = Ended(loose_rows=0), OTHER_ROWS[member]
+    it, make = Ended(loose_rows=0), OTHER_ROWS[field]
     it.load(it.job("stays"), make("stays", value), it.job("goes"), make("goes", "1"))
     it.advance()
     assert {key.split("/")[1] for key in it.records} == {"ledger", "Run", "stays"}
-    assert len(getattr(it.jobs.packed.get("goes"), member)) == 1
+    assert len(getattr(it.jobs.packed.get("goes"), field)) == 1
 
 
 def test_a_run_with_records_of_attempts_stays_a_row_since_they_may_name_a_blob(monkeypatch):

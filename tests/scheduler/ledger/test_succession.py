@@ -5,8 +5,8 @@ import pytest
 from dida.scheduler.ledger.leading.succession import TAKEOVER, Leader, Succession
 
 
-def leader(term, **members):
-    return Leader("a:1", "life", term, (), **members)
+def leader(term, **fields):
+    return Leader("a:1", "life", term, (), **fields)
 
 
 def watching(row):

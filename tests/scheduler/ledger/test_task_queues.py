@@ -168,14 +168,14 @@ def concurrency(it):
     return it.jobs.backlogs["mail"].settings.concurrency
 
 
-@pytest.mark.parametrize("member", ["named_queues", "other_queues"])
+@pytest.mark.parametrize("field", ["named_queues", "other_queues"])
 @pytest.mark.parametrize("is_declared", [False, True])
-def test_a_queue_that_never_had_limits_gets_those_of_new_code_before_it_starts(it, member, is_declared):
+def test_a_queue_that_never_had_limits_gets_those_of_new_code_before_it_starts(it, field, is_declared):
     it.room = 10
     it.answer(ChangeQueue("set", "mail", declared=is_declared))
     it.advance()
     runs = [it.submit(queue="mail") for _ in range(4)]
-    release(it, **{member: (MAIL,)})
+    release(it, **{field: (MAIL,)})
     release(it, "old", named_queues=(ChangeQueue("set", "mail"),))
     assert it.advance() == runs[:1]
 

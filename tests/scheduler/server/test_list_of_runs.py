@@ -10,9 +10,9 @@ from tests.support.fakes import until
 from tests.support.schedulers import Silent, System
 
 
-async def listed(system: System, members: str = "") -> list[str]:
+async def listed(system: System, fields: str = "") -> list[str]:
     """The ids of the runs that `runs` lists, in short."""
-    reply = await system.ask(f"runs {{{members}}}")
+    reply = await system.ask(f"runs {{{fields}}}")
     assert isinstance(reply, Ok), reply
     return [run["run"].partition("-")[0] for run in reply.object["runs"]]
 
@@ -61,11 +61,11 @@ async def test_a_list_is_read_page_by_page(system: System) -> None:
     """Each page says with which run to go on; the last one does not. Looking for few among many is bounded, too."""
     await some_runs(system)
 
-    async def pages(members: str) -> list[list[str]]:
+    async def pages(fields: str) -> list[list[str]]:
         found: list[list[str]] = []
         following: str | None = ""
         while following is not None:
-            reply = await system.ask(f'runs {{{members},"from":"{following}"}}')
+            reply = await system.ask(f'runs {{{fields},"from":"{following}"}}')
             found.append([run["run"].partition("-")[0] for run in reply.object["runs"]])
             following = reply.object.get("next")
         return found
@@ -85,7 +85,7 @@ async def test_what_is_no_choice(system: System) -> None:
     """A value that chooses nothing is refused with what is wrong with it, and nothing is listed."""
     scheduler = system.start(0, (system.node("x", Silent()),))
     await until(lambda: scheduler.ready)
-    for members, why in (
+    for fields, why in (
         ('"state":"sate"', "going on, done, failed"),
         ('"state":7', "state"),
         ('"operator":"no class"', "class name"),
@@ -97,8 +97,8 @@ async def test_what_is_no_choice(system: System) -> None:
         ('"limit":10001', "limit"),
         ('"from":7', "from"),
     ):
-        refused = await system.ask(f"runs {{{members}}}")
-        assert isinstance(refused, Error), members
+        refused = await system.ask(f"runs {{{fields}}}")
+        assert isinstance(refused, Error), fields
         assert (refused.code, why in refused.words[0]) == ("bad-request", True), refused
 
 

@@ -23,11 +23,11 @@ OUTAGE = 1.5
 """Longer than the steps' timeouts, their runs' default deadlines and the deadline of a storage call."""
 
 
-def request_of(left=60.0, flexible=True, **members):
+def request_of(left=60.0, flexible=True, **fields):
     chain = (Assignment("a", 0, "w1", "host", 1),)
-    members = {"durable_step": DurableStep("r1", 1)} | members
+    fields = {"durable_step": DurableStep("r1", 1)} | fields
     return Execute(
-        meta=Meta("r1", "host:2"), input="", next=0, size=1, chain=chain, left=left, flexible=flexible, **members
+        meta=Meta("r1", "host:2"), input="", next=0, size=1, chain=chain, left=left, flexible=flexible, **fields
     )
 
 
@@ -61,9 +61,9 @@ def put(stage, options="", body="ctx.storage.write('k', 'v')", is_async=False):
     )
 
 
-def durable(stage, left=1.0, flexible=True, **members):
+def durable(stage, left=1.0, flexible=True, **fields):
     request = stage.request("op@w1", input="", left=left)
-    return replace(request, durable_step=DurableStep("r1", term=1), flexible=flexible, **members)
+    return replace(request, durable_step=DurableStep("r1", term=1), flexible=flexible, **fields)
 
 
 def refuse(stage, kind, is_over=lambda: False):

@@ -373,10 +373,10 @@ class World(LeadingScheduler):
             self.checker.on_outcome(task, request.assignment.worker, has_failed=True)
         self._finish(request, self._failure(request, postponement=wait))
 
-    def _failure(self, request, **members):
+    def _failure(self, request, **fields):
         step = request.assignment
         failed = Failed(run=request.meta.run, position=0, operator=step.operator, worker=step.worker, reason="no")
-        return replace(failed, attempt=step.attempt, epoch=request.epoch, **members)
+        return replace(failed, attempt=step.attempt, epoch=request.epoch, **fields)
 
     def _finish(self, request, outcome):
         self._held.pop(request.durable_step.run, None)

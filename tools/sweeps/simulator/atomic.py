@@ -48,11 +48,11 @@ class AtomicSteps:
     def answer(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
         """Run a workflow's turn and any speculative steps, then call `then` with the reply's fields, or None."""
         world = self._world
-        members = world.followers.take(worker, turn)
-        if members is None or turn.ahead is None:
-            then(members)
+        fields = world.followers.take(worker, turn)
+        if fields is None or turn.ahead is None:
+            then(fields)
             return
-        work = run_ahead(world.states[worker.name], turn, structure(members, Turned))
+        work = run_ahead(world.states[worker.name], turn, structure(fields, Turned))
 
         def resume(given: Any) -> None:
             try:

@@ -60,8 +60,8 @@ class Followers:
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
         replay.may_run_ahead = ATOMIC.__contains__
         sessions.keep(turn, replay, turned := replay.take(turn))
-        members: dict[str, Any] = unstructure(turned)
-        return members
+        fields: dict[str, Any] = unstructure(turned)
+        return fields
 
     def follow(self, worker: Process, leader: ReportTo, then: Callable[[Reply], None] = lambda reply: None) -> Reply:
         """Resend a worker's reports to a scheduler that has just connected. Call `then` once all are acknowledged."""

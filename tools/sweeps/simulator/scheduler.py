@@ -36,7 +36,7 @@ from dida.protocols.wire.offers import WorkerOffer
 from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import DONE
-from dida.protocols.wire.specs import SpecTables, reply_members
+from dida.protocols.wire.specs import SpecTables, reply_fields
 from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
@@ -210,7 +210,7 @@ class Scheduler(Process):
     def read_offers(self) -> None:
         """Tell the scheduler each worker's operators, labels and capacity, and whether it is now reserved."""
         operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS, SENDER, BLOCKER, WAITER, STALLER]
-        tables = reply_members(TABLES.read(operators), operators, ())
+        tables = reply_fields(TABLES.read(operators), operators, ())
         for id in self.world.workers:
             offer = WorkerOffer(
                 operators=dict.fromkeys(operators, ""),
@@ -304,7 +304,7 @@ class Scheduler(Process):
     def _deliver(self, worker: Process, request: Request) -> Reply | Later:
         if isinstance(request, Turn):
             answer = partial(self.world.answer_turn, worker, request)
-            return lambda then: answer(lambda members: then(No() if members is None else Ok((), members)))
+            return lambda then: answer(lambda fields: then(No() if fields is None else Ok((), fields)))
         if isinstance(request, Execute):
             return self.world.receive(worker, request)
         if isinstance(request, CancelStep) and not request.gently:  # a running operator goes on, as a thread does

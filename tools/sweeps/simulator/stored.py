@@ -123,6 +123,6 @@ def _unpacked(pack: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def _rows_of(kind: str, item: Any) -> Iterator[tuple[str, Any]]:
     if kind in ("Run", "Call"):
         yield "Job", item.pop("job")
-        yield from ((_TAGS_IN_A_RUN[member], row) for member, rows in item.items() for row in rows)
+        yield from ((_TAGS_IN_A_RUN[field], row) for field, rows in item.items() for row in rows)
     else:
         yield _TAGS_OF_OTHER_PACKS.get(kind, kind), item

@@ -60,7 +60,7 @@ class StatusCommand(Command):
         if self.json:
             _say_json(context, nodes=[_state_object(state) for state in states])
             return
-        groups = len({state.members["group"] for state in states if "group" in state.members}) > 1
+        groups = len({state.fields["group"] for state in states if "group" in state.fields}) > 1
         paused = {node.id for node in nodes if node.paused and node.there}
         rows = [evolve(state, state="paused") if state.id in paused else state for state in states]
         page = context.output.page
@@ -117,8 +117,8 @@ class ListGlobalCommand(Command):
             raise UserError(f"no storage node answers: {problems}")
         held = held_versions(found, groups)
         if self.json:
-            members = ("key", "version", "value", "newest", "on", "group")
-            records = [{name: getattr(each, name) for name in members} for each in held]
+            json_fields = ("key", "version", "value", "newest", "on", "group")
+            records = [{name: getattr(each, name) for name in json_fields} for each in held]
             _say_json(context, records=records, **({"silent": silent} if silent else {}))
             return
         context.say(context.output.page.paint(STRONG, f"records on {', '.join(found)}:"))
@@ -151,14 +151,14 @@ class ListRunsCommand(Command):
 
 
 async def _state_of(context: Context, node: Node) -> NodeState:
-    members: Mapping[str, Any] = {}
+    json_fields: Mapping[str, Any] = {}
     problem = node.problem
     if node.there:
         try:
-            members = (await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIMEOUT))).object
+            json_fields = (await context.cluster.calls.tell(node, wire.Status(deadline=STATUS_TIMEOUT))).object
         except DidaError as error:
             problem = plain(error)
-    return NodeState(node.id, node.role, str(node.address), node.state, members, problem)
+    return NodeState(node.id, node.role, str(node.address), node.state, json_fields, problem)
 
 
 async def _held_by(context: Context, node: Node) -> tuple[Records, int] | DidaError:
@@ -173,7 +173,7 @@ async def _held_by(context: Context, node: Node) -> tuple[Records, int] | DidaEr
 
 def _state_object(state: NodeState) -> dict[str, Any]:
     known = {"id": state.id, "role": state.role, "url": f"http://{state.address}", "state": state.state}
-    return {**state.members, **known, **({"problem": state.problem} if state.problem else {})}
+    return {**state.fields, **known, **({"problem": state.problem} if state.problem else {})}
 
 
 def _say_records(context: Context, rows: list[list[str]]) -> None:
@@ -181,5 +181,5 @@ def _say_records(context: Context, rows: list[list[str]]) -> None:
     context.say(*table(rows, page.width, page.paint, newest_rows(rows)) if len(rows) > 1 else ["  none"])
 
 
-def _say_json(context: Context, **members: object) -> None:
-    context.say(json.dumps(members, default=str))
+def _say_json(context: Context, **json_fields: object) -> None:
+    context.say(json.dumps(json_fields, default=str))

@@ -105,8 +105,8 @@ class Outboxes:
         outboxes = []
         for name in self.names:
             backlogs = self._backlogs(name, now)
-            members = to_builtins(backlogs[-1]) if backlogs else {}
-            outboxes.append({"database": name, **members, "problems": list(self._problems_of(name, now))})
+            fields = to_builtins(backlogs[-1]) if backlogs else {}
+            outboxes.append({"database": name, **fields, "problems": list(self._problems_of(name, now))})
         return {"system": identity.name_of(self._table), "outboxes": outboxes}
 
     def failure(self, name: str, now: float) -> str:

@@ -142,9 +142,9 @@ class Watches:
         ahead = matching(replace(request, from_=None), recent.since(current, current))
         return not ahead and recent.keeps_all_since(current, current)
 
-    def _answer(self, watch: _Watch, members: dict[str, Any], mark: int | None = None) -> None:
+    def _answer(self, watch: _Watch, fields: dict[str, Any], mark: int | None = None) -> None:
         self._waiting.pop(watch.token, None)
-        self.context.answer(watch.token, Ok((), members), mark, watch.deadline)
+        self.context.answer(watch.token, Ok((), fields), mark, watch.deadline)
 
     def tick(self, now: float, serves: bool) -> None:
         """Answer the watches whose wait is over.

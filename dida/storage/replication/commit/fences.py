@@ -164,8 +164,8 @@ class Fences:
                 following = update.number
                 break
             updates.append(update)
-        members: dict[str, Any] = {"updates": updates, "highest": max(highest, fencing.highest), "after": fencing.after}
-        self._end(fencing, Ok((), members | ({"next": following} if following is not None else {})))
+        fields: dict[str, Any] = {"updates": updates, "highest": max(highest, fencing.highest), "after": fencing.after}
+        self._end(fencing, Ok((), fields | ({"next": following} if following is not None else {})))
 
     def _end(self, fencing: _Fencing, reply: Reply) -> None:
         self._open.remove(fencing)

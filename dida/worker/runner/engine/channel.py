@@ -173,11 +173,11 @@ class EngineChannel:
             size += len(msgspec.json.encode(batch[-1]))
         return batch
 
-    def _ask(self, **members: Any) -> Reply:
+    def _ask(self, **fields: Any) -> Reply:
         with self._asking:
             if self._is_closed:
                 raise Unavailable("the connection to this step's worker is lost")
-            request = StepCall(self._ticket, deadline=self._start.deadline, **members)
+            request = StepCall(self._ticket, deadline=self._start.deadline, **fields)
             try:
                 return self._connection.ask(request, self._start.deadline + REPLY_MARGIN_SECONDS)
             except BaseException:
