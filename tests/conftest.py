@@ -39,8 +39,8 @@ SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
 GARBAGE_BUDGET = 0.01
 """CPU seconds of searches for garbage after which what the tests have left is no longer searched."""
 _searches: list[float] = []
-SETTLING_TURNS = 50
-"""Turns of the reactor for what a test closed at its end to be gone."""
+SETTLING_ITERATIONS = 50
+"""Reactor iterations for what a test closed at its end to be gone."""
 EXIT_TIMEOUT = 10.0
 """Seconds for the exit of a process that a test has ended."""
 
@@ -200,17 +200,17 @@ def _in_reactor() -> set[Any]:
 def _settle(before: set[Any]) -> set[Any]:
     """Let what a test has closed go away, and return what is still left in the reactor.
 
-    The kernel decides when a child's exit closes its pipes, so no number of turns is enough for those.
+    The kernel decides when a child's exit closes its pipes, so no number of iterations is enough for those.
     """
     deadline = time.monotonic() + EXIT_TIMEOUT
-    turns = 0
-    while (left := _in_reactor() - before) and turns < SETTLING_TURNS:
+    iterations = 0
+    while (left := _in_reactor() - before) and iterations < SETTLING_ITERATIONS:
         has_child = any(isinstance(each, ProcessReader | ProcessWriter) for each in left)
         if has_child and time.monotonic() < deadline:
             pytest_twisted.blockon(task.deferLater(_reactor(), 0.01))
         else:
             pytest_twisted.blockon(task.deferLater(_reactor(), 0))
-            turns += 1
+            iterations += 1
     return left
 
 

@@ -57,14 +57,14 @@ class Cost(NamedTuple):
 
 
 class _Process:
-    """A node's clock, the inputs that wait for its next turn, and the profile of its turns."""
+    """A node's clock, the inputs that wait for its next iteration, and the profile of its iterations."""
 
     def __init__(self) -> None:
         self.reactor = MemoryReactorClock()
         self.inputs: list[Callable[[], object]] = []
         self.profile = Profile(builtins=False)
 
-    def turn(self, seconds: float) -> None:
+    def iterate(self, seconds: float) -> None:
         inputs, self.inputs = self.inputs, []
         with self.profile:
             for take in inputs:
@@ -112,7 +112,7 @@ class _Worker(stand_ins.Worker):
 
 
 class Replay:
-    """A leader with an archive, and a storage node with a log that is synced within one turn."""
+    """A leader with an archive, and a storage node with a log that is synced within one iteration."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.leader, self.storage = _Process(), _Process()
@@ -129,7 +129,7 @@ class Replay:
             self._add_sender()
         self._idle_senders.pop().send(f"queue set {stand_ins.QUEUE}".encode())
         for _ in range(100):
-            self._turn(0.05)
+            self._iterate(0.05)
 
     def _replace_io(self, stack: ExitStack) -> None:
         def ask_when_up(link: Any, *arguments: object) -> object:
@@ -214,10 +214,10 @@ class Replay:
         """End the measurement because the leader has refused a report."""
         raise AssertionError(reply)
 
-    def _turn(self, seconds: float) -> None:
-        self.leader.turn(seconds)
-        self.storage.turn(seconds)
-        self.storage.turn(0.0)
+    def _iterate(self, seconds: float) -> None:
+        self.leader.iterate(seconds)
+        self.storage.iterate(seconds)
+        self.storage.iterate(0.0)
         for worker in self._workers:
             worker.flush()
 
@@ -232,9 +232,9 @@ class Replay:
                 self._sent += 1
                 line = stand_ins.submission(f"0123456789abcdef:{self._sent}", stand_ins.TASK, 0)
                 self._idle_senders.pop().send(line.encode())
-            self._turn(0.001)
+            self._iterate(0.001)
         for _ in range(5):
-            self._turn(0.1)
+            self._iterate(0.1)
         return Cost(self.leader.own_calls() / TASKS, self.storage.own_calls() / TASKS, self._commits / TASKS)
 
 

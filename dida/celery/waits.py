@@ -88,8 +88,8 @@ def _earlier_than(result: Any) -> list[str]:
     before = [each for each in (_before_group.get(), result.parent) if each is not None]
     if not before:
         return []
-    turn = next(vars(result).setdefault(_POLL_COUNTER, count()))
-    source = before[turn % len(before)]
+    polls = next(vars(result).setdefault(_POLL_COUNTER, count()))
+    source = before[polls % len(before)]
     if _UNFINISHED not in vars(source):
         vars(source)[_UNFINISHED] = _Unfinished([source])
     unfinished: _Unfinished = vars(source)[_UNFINISHED]

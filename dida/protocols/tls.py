@@ -62,7 +62,7 @@ MAX_HELLO_BYTES = 4096
 HELLO_READS_PER_ITERATION = 1
 """How many connections that still owe their ClientHello are read per port in one reactor iteration.
 
-The limit applies only where there is epoll (see `Turns`).
+The limit applies only where there is epoll (see `HelloThrottle`).
 """
 REVOCATION_INTERVAL = 0.5
 """The seconds between two checks of the open connections for revoked keys and tokens."""
@@ -262,7 +262,7 @@ def _server_side() -> Any:
             self.reactor = reactor
             self.silent: dict[_Greeting, None] = {}
             """The connections that have not sent a complete ClientHello yet, oldest first."""
-            self.turns = Turns(reactor)
+            self.throttle = HelloThrottle(reactor)
             self.refusals = Refusals(reactor)
 
         def buildProtocol(self, addr: Any) -> Any:
@@ -288,7 +288,7 @@ class _Greeting(Protocol):
         transport: Any = self.transport
         self._patience = self._sides.reactor.callLater(CLIENT_HELLO_TIMEOUT, transport.abortConnection)
         self._sides.silent[self] = None
-        self._turn = self._sides.turns.add(transport)
+        self._descriptor = self._sides.throttle.add(transport)
         if len(self._sides.silent) > MAX_PENDING_HELLOS:
             next(iter(self._sides.silent)).transport.abortConnection()
 
@@ -321,13 +321,13 @@ class _Greeting(Protocol):
 
     def _leave(self) -> None:
         self._sides.silent.pop(self, None)
-        self._sides.turns.remove(self._turn)
+        self._sides.throttle.remove(self._descriptor)
         if self._patience.active():
             self._patience.cancel()
 
 
 @implementer(IReadDescriptor)
-class Turns:
+class HelloThrottle:
     """Reads new connections a few at a time, so that a flood of them does not delay other work.
 
     Each reactor iteration reads at most `HELLO_READS_PER_ITERATION` connections. That matters when hundreds are closed

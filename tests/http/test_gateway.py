@@ -140,15 +140,15 @@ def test_runs(port: int) -> None:
 
 def test_honest_requests_among_thousands_of_others(port: int) -> None:
     """Idle and half-sent connections, 900 at a time, keep nobody out."""
-    for turn in range(3):
+    for round_number in range(3):
         others = []
         for number in range(900):
             other = socket.create_connection(("127.0.0.1", port), 10)
             if number % 2:
                 other.sendall(b"POST /v1/runs HTTP/1.1\r\nContent-Le")
             others.append(other)
-        assert ask(port, "PUT", "/v1/records/honest", {"value": str(turn)})[0] == 200
-        assert ask(port, "GET", "/v1/records/honest")[1]["value"] == str(turn)
+        assert ask(port, "PUT", "/v1/records/honest", {"value": str(round_number)})[0] == 200
+        assert ask(port, "GET", "/v1/records/honest")[1]["value"] == str(round_number)
         for other in others:
             other.close()
 

@@ -42,15 +42,15 @@ def day(monkeypatch: pytest.MonkeyPatch) -> TimeOfDay:
 
 @pytest.fixture
 def reactor() -> Iterator[Any]:
-    """A reactor that is turned by hand; not the one of the process."""
+    """A reactor that is iterated by hand; not the one of the process."""
     made = SelectReactor()
     yield made
     for each in made.removeAll():
         each.connectionLost(ConnectionDone())
 
 
-def turn(reactor: Any, calls: list[Any], seconds: float = 0.3) -> None:
-    """Turns, until something is called or the time is over."""
+def iterate(reactor: Any, calls: list[Any], seconds: float = 0.3) -> None:
+    """Iterate, until something is called or the time is over."""
     end = time.monotonic() + seconds
     while not calls and time.monotonic() < end:
         reactor.iterate(0.01)
@@ -78,7 +78,7 @@ def test_what_waits_is_not_moved_by_a_step(day: TimeOfDay, reactor: Any, off: fl
     late.reset(50)
     assert 0 < late.getTime() - reactor.seconds() < 51
     assert 0 < reactor.seconds() - before < HOUR / 2
-    turn(reactor, calls)
+    iterate(reactor, calls)
     assert set(calls) <= {"again", "timed out"}
     loop.stop()
     late.cancel()
@@ -98,7 +98,7 @@ def test_a_reactor_that_is_in_use(day: TimeOfDay, reactor: Any, off: float) -> N
     ReconnectingClient(reactor, "localhost", 1)
     assert reactor.seconds is again, "it is done once"
     day.off = off
-    turn(reactor, calls, 30)
+    iterate(reactor, calls, 30)
     assert calls == ["soon"]
     assert 0 <= reactor.seconds() - taken < HOUR / 2
     late.reset(50)

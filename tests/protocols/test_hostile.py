@@ -24,8 +24,8 @@ COST = 8 * 2**20
 READ = 2**16
 """Bytes that the reactor reads at once."""
 MEGABYTE = 2**20 - 100
-FLOOD_TURNS = 15 if examples(FULL_EXAMPLES) < FULL_EXAMPLES else None
-"""The turns of a flood of lines are all alike, so the quick profile times only the first ones."""
+FLOOD_ITERATIONS = 15 if examples(FULL_EXAMPLES) < FULL_EXAMPLES else None
+"""The iterations of a flood of lines are all alike, so the quick profile times only the first ones."""
 
 ATTACKS = {
     "no line end": b"x" * (5 * 2**20),
@@ -99,11 +99,11 @@ def slowness():
 @pytest.mark.parametrize("name", ATTACKS)
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
-    turns = attack(ATTACKS[name])
+    iterations = attack(ATTACKS[name])
     if ATTACKS[name].count(b"\n") > 1:
-        turns = islice(turns, FLOOD_TURNS)
+        iterations = islice(iterations, FLOOD_ITERATIONS)
     before = slowness()
-    assert max(turns) < STALL * max(before, slowness())
+    assert max(iterations) < STALL * max(before, slowness())
 
 
 @pytest.mark.parametrize("name", ATTACKS)
@@ -135,21 +135,21 @@ def test_idle_connections_cost_little() -> None:
 
 
 def test_a_flood_is_read_no_faster_than_it_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lines that did not fit into one turn are served before more is read, in their order; all are answered."""
+    """Lines that did not fit into one time slice are served before more is read, in their order; all are answered."""
     clock = Clock()
     monkeypatch.setattr(clock, "seconds", iter(range(10**6)).__next__)  # each look at it takes a second
     connection = LineServerFactory(Desk(), clock).buildProtocol(None)
     wire = Wire()
     connection.makeConnection(wire)
     connection.dataReceived(b"".join(b"#%d ping\n" % n for n in range(100)))
-    turns = 0
+    iterations = 0
     answers = wire.lines()
     while wire.producerState == "paused":
-        turns += 1
+        iterations += 1
         connection._resume()
         answers += wire.lines()
     assert answers == [f"#{n} ok" for n in range(100)]
-    assert turns > 5
+    assert iterations > 5
 
 
 def test_many_floods_share_the_time_of_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from dida.protocols import lines, reply_queues
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.node_commands import ok
-from tests.support.desk import Desk, Listener, Wire, turn
+from tests.support.desk import Desk, Listener, Wire, run_until
 
 VALUE = "v" * 100_000
 LIMIT = 1_000_000
@@ -132,10 +132,10 @@ async def test_a_socket_that_is_read_late_gets_every_reply_in_order():
     with socket.create_connection(("127.0.0.1", listener.number), 20) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(b"#%d write k%d 1\n" % (n, n) for n in range(200)))
         client.shutdown(socket.SHUT_WR)
-        await turn(listener.reactor, lambda: len(listener.desk.waiting) == 200)
+        await run_until(listener.reactor, lambda: len(listener.desk.waiting) == 200)
         for pending in listener.desk.waiting.values():
             pending.callback(ok(VALUE))
         assert listener.factory.unsent.size > 0
         assert (await deferToThread(replies.read)).decode().splitlines() == [f"#{n} ok {VALUE}" for n in range(200)]
-    await turn(listener.reactor, lambda: not listener.factory.connections)
+    await run_until(listener.reactor, lambda: not listener.factory.connections)
     await listener.close()

@@ -60,11 +60,11 @@ def test_what_is_written_arrives_in_its_order(steps: list[tuple[bytes, int, bool
     transport, owner = Narrow(), Owner()
     writer = Writer(transport, owner)
     written = b""
-    for data, room, turn in steps:
+    for data, room, is_writable in steps:
         transport.room = room
         writer.write(data)
         written += data
-        if turn:
+        if is_writable:
             transport.doWrite()
         assert written.startswith(transport.sent)
         assert owner.paused == (len(transport.sent) < len(written))

@@ -95,7 +95,7 @@ class BackloggedLeader(replay.Replay):
         """Return the reply to a line."""
         self._client.send(line.encode())
         for _ in range(2000):
-            self._turn(0.001)
+            self._iterate(0.001)
             if self._replies:
                 return self._replies.pop().decode()
         raise AssertionError(f"no reply to {line}")
@@ -103,7 +103,7 @@ class BackloggedLeader(replay.Replay):
     def settle(self):
         """Let the workers and the storage catch up."""
         for _ in range(5):
-            self._turn(0.005)
+            self._iterate(0.005)
 
     def _line(self, input, operator, **options):
         fields = {"durable": True, "id": f"0123456789abcdef:{next(self._numbers)}", "retry": False} | options
@@ -144,7 +144,7 @@ class BackloggedLeader(replay.Replay):
             if len(ledger.jobs.backlogs["paused"].queued) > 2 * size and not ledger.jobs.flows.runnable:
                 break
         for _ in range(8):
-            self._turn(0.25)
+            self._iterate(0.25)
         assert sum(job.phase == "waiting" for job in ledger.jobs.all.values()) == size
         assert ledger.jobs.open > 6 * size
 

@@ -50,7 +50,7 @@ def sent(replica: Replica, kind: type) -> list[Send]:
     """Return the messages of one kind that a replica has sent since the last call, once its disk has synced."""
     context = replica.context
     if context.disk is not None:
-        context.disk.end_turn({}, {})
+        context.disk.finish_input({}, {})
         context.disk.on_synced(context.disk.last, for_certain=True)
         context.out += context.disk.take_due(True)
     outputs, context.out = context.out, []

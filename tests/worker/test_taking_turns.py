@@ -117,10 +117,10 @@ def test_a_newcomer_gives_way_to_a_line_in_the_ledger(worker):
 
 def test_a_step_whose_turn_has_come_in_the_ledger_takes_one_on_its_worker_too(worker):
     worker.conflict(1, "a")
-    turn = durable(worker, 2, held="a").on_read()
-    assert not turn.called
+    first_in_line = durable(worker, 2, held="a").on_read()
+    assert not first_in_line.called
     worker.succeed(1)
-    assert turn.called
+    assert first_in_line.called
     worker.clock.advance(30)
     assert worker.read(3).overtaken_keys(commit("a")) == ["a"]
     worker.succeed(2)

@@ -217,7 +217,7 @@ class _Meanwhile:
     """
 
     def __init__(self, window: MapWindow, may_block: bool) -> None:
-        self.turn = Lock()
+        self.lock = Lock()
         """The lock that stops the reader from adding an item while the timer thread is sending."""
         self._window = window
         self._may_block = may_block
@@ -237,7 +237,7 @@ class _Meanwhile:
 
         If `args` is None, the input has ended. `problem` is then the error that ended it, if any.
         """
-        with self.turn:
+        with self.lock:
             if args is None:
                 self._window.end_input(problem)
             else:
@@ -253,7 +253,7 @@ class _Meanwhile:
             timer.cancel()
 
     def _send(self) -> None:
-        with self.turn:
+        with self.lock:
             if current_thread() is self._timer and self._window.should_send:
                 self._window.send()
 
@@ -295,7 +295,7 @@ async def _awaited_values(
 
     async def take(args: Sequence[Any] | None, problem: Exception | None = None) -> bool:
         work = partial(meanwhile.take, args, problem)
-        return await enqueuing.off_loop(work) if meanwhile.turn.locked() else work()
+        return await enqueuing.off_loop(work) if meanwhile.lock.locked() else work()
 
     with closing(window):
         while not window.is_finished:

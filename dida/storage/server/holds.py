@@ -52,17 +52,17 @@ class Holds:
         self._names = names
         self._has_logged_bug = False
 
-    def observe(self, turn: Callable[[], list[Output]]) -> list[Output]:
-        """Call `turn` and return its outputs. Report what the replica has held back or released meanwhile.
+    def observe(self, call: Callable[[], list[Output]]) -> list[Output]:
+        """Run `call` and return its outputs. Report what the replica has held back or released meanwhile.
 
-        `turn` gives the replica one input.
+        `call` gives the replica one input.
         """
         state = self._replica.state
         queue, before = state.held, self._held()
         applied: list[Record] = []
         state.applied = applied
         try:
-            outputs = turn()
+            outputs = call()
         finally:
             state.applied = None
 

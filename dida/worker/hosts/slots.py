@@ -35,11 +35,11 @@ class Slots:
             self.taken += 1
             return True
         budget.set_queued(True, self._reactor.seconds())
-        turn: Deferred[bool] = Deferred(self._withdraw)
-        self._waiting.append(turn)
+        admission: Deferred[bool] = Deferred(self._withdraw)
+        self._waiting.append(admission)
         if not budget.flexible:
-            turn.addTimeout(budget.granted, self._reactor, lambda cancelled, seconds: False)
-        if not await turn:
+            admission.addTimeout(budget.granted, self._reactor, lambda cancelled, seconds: False)
+        if not await admission:
             return False
         budget.set_queued(False, self._reactor.seconds())
         if budget.granted <= 0:
@@ -68,6 +68,6 @@ class Slots:
         finally:
             self._is_handing_over = False
 
-    def _withdraw(self, turn: Deferred[bool]) -> None:
+    def _withdraw(self, admission: Deferred[bool]) -> None:
         with suppress(ValueError):
-            self._waiting.remove(turn)
+            self._waiting.remove(admission)

@@ -53,7 +53,7 @@ class Contention:
         if new is not None:
             self._owners[new] = owner
         for ticket in self.queues.exchange(old, new):
-            self._owners[ticket].on_turn()
+            self._owners[ticket].on_first_in_line()
 
 
 class Contender:
@@ -147,7 +147,7 @@ class Contender:
         self._exchange(Ticket(*self._age, self._wanted))
         return paused
 
-    def on_turn(self) -> None:
+    def on_first_in_line(self) -> None:
         """Wake the attempt, because it has reached the front of the queues and now holds its keys.
 
         The keys are released after a time limit, so that a stuck step cannot block others.

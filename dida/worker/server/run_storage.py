@@ -243,7 +243,7 @@ class RunStorage(AsyncStorage):
 
         The default is the version that the run has already seen. If the run has seen none, the newest is read.
         """
-        turn = self.contender.on_read() if self.contender is not None else None
+        first_in_line = self.contender.on_read() if self.contender is not None else None
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
@@ -251,14 +251,14 @@ class RunStorage(AsyncStorage):
         known = self._seen.known(key, version)
         if known is not None:
             return self._deliver_new(call, succeed(known), self._has_read)
-        if turn is None:
+        if first_in_line is None:
             asked = maybeDeferred(self._ask, self._in_flight(), request)
         else:
-            asked = Deferred.fromCoroutine(self._read_in_turn(turn, request))
+            asked = Deferred.fromCoroutine(self._read_when_first(first_in_line, request))
         return self._deliver_new(call, asked, self._has_read_first if first else self._has_read)
 
-    async def _read_in_turn(self, turn: Deferred[None], request: Read) -> Any:
-        await self._as_wait(turn, "a turn")
+    async def _read_when_first(self, first_in_line: Deferred[None], request: Read) -> Any:
+        await self._as_wait(first_in_line, "a turn")
         return await self._ask(self._in_flight(), request)
 
     def _has_read_first(self, call: Call, record: Record) -> None:

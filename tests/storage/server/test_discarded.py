@@ -72,8 +72,8 @@ def restored(node, folder):
 
 def give_up(machine, monkeypatch, *outputs):  # noqa: F811
     machine.node.replica.membership.losses.discard(1, machine.seconds())
-    turns = iter([outputs])
-    monkeypatch.setattr(machine.node.replica, "tick", lambda now: next(turns, []))
+    ticks = iter([outputs])
+    monkeypatch.setattr(machine.node.replica, "tick", lambda now: next(ticks, []))
     machine.run()
 
 

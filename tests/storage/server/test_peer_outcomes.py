@@ -24,7 +24,7 @@ class Node:
         monkeypatch.setattr(peers, "ReconnectingClient", Mock(return_value=self.link))
         replica = Replica(Config(), Member("1:a", 1, "s1", "host1:5001"), (), 0.0)
         self.reach = replica.detection.reach
-        self._peers = peers.Peers(self.clock, replica, lambda turn: turn(), (), Mock(is_armed=False), Mock())
+        self._peers = peers.Peers(self.clock, replica, lambda call: call(), (), Mock(is_armed=False), Mock())
 
     def ask(self, outcome, times=1, has_bytes=False):
         for _ in range(times):

@@ -64,7 +64,7 @@ class Faults:
         self._sides: tuple[list[str], list[str]] = ([], [])
         """The URLs on each side of a partition whose members may change sides."""
         self._silent_until = 0.0
-        self._turns = 0
+        self._side_changes = 0
         """How many more members may change sides during the current partition."""
         for armed in plan.armed:
             self._armed.setdefault(armed.name, []).append(armed)
@@ -110,7 +110,7 @@ class Faults:
         cluster.say("--- no more faults ---")
         self.active = False
         self._halting.clear()
-        self._turns = 0
+        self._side_changes = 0
         cluster.cut.clear()
         for node in cluster.nodes.values():
             cluster.resume(node)
@@ -426,7 +426,7 @@ class Faults:
         rng.shuffle(urls)
         size = rng.randint(1, len(urls) - 1)
         self._sides = urls[:size], urls[size:]
-        self._turns = rng.randint(1, 3)
+        self._side_changes = rng.randint(1, 3)
         self.happened["partitions with turns"] += 1
         self._cut_sides()
         cluster.at(rng.uniform(1.0, 4.0), self._join)
@@ -437,14 +437,14 @@ class Faults:
         self.cluster.cut.clear()
         self._cut_off(one, other)
 
-    def _turn(self, node: Node) -> None:
+    def _change_side(self, node: Node) -> None:
         """Move a random peer from this node's side of the partition to the other side, unless the node is alone.
 
         Messages between the node and that peer are then delayed.
         """
         one, other = self._sides if node.url in self._sides[0] else reversed(self._sides)
         if len(one) > 1:
-            self._turns -= 1
+            self._side_changes -= 1
             self.happened["turns"] += 1
             url = self.rng.choice([url for url in one if url != node.url])
             one.remove(url)
@@ -452,7 +452,7 @@ class Faults:
             self._cut_sides()
 
     def _join(self) -> None:
-        self._turns = 0
+        self._side_changes = 0
         if self.cluster.cut:
             self.cluster.say("the network is whole again")
             self.cluster.cut.clear()
@@ -489,8 +489,8 @@ class Faults:
         if not self.active:
             return None
         self.hits[name] += 1
-        if self._turns and name in SIDE_CHANGE_FAILPOINTS and self.rng.random() < 0.5:
-            self._turn(node)
+        if self._side_changes and name in SIDE_CHANGE_FAILPOINTS and self.rng.random() < 0.5:
+            self._change_side(node)
         action = None
         for armed in self._armed.get(name, ()):
             if armed.at == self.hits[name]:

@@ -153,7 +153,7 @@ class Durable:
             self._waiting = left
         return late
 
-    def end_turn(self, have: Timestamp, value_ts: Timestamp) -> Persist | None:
+    def finish_input(self, have: Timestamp, value_ts: Timestamp) -> Persist | None:
         """Return a `Persist` with the entries that the current input has added, or None if there is nothing to do.
 
         It has no entries if it only requests an immediate sync of earlier ones.

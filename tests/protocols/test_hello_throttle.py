@@ -1,4 +1,4 @@
-"""Connections that are read by turns, because nobody knows yet whose they are."""
+"""Connections that are read a few at a time, because nobody knows yet whose they are."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any
 
 from twisted.internet.error import ConnectionDone
 
-from dida.protocols.tls import HELLO_READS_PER_ITERATION, Turns
+from dida.protocols.tls import HELLO_READS_PER_ITERATION, HelloThrottle
 
 MANY = 10
 
 
 class Reactor:
-    """What `Turns` needs of a reactor: one descriptor to look at, and an end for connections."""
+    """What `HelloThrottle` needs of a reactor: one descriptor to look at, and an end for connections."""
 
     def __init__(self) -> None:
         self.readers: set[Any] = set()
@@ -33,11 +33,11 @@ class Reactor:
 class Stranger:
     """A connection whose other end hangs up."""
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, throttle: HelloThrottle) -> None:
         self.mine, self.theirs = socket.socketpair()
         self.read_by_reactor = True
-        self._turns = turns
-        self._number = turns.add(self)
+        self._throttle = throttle
+        self._number = throttle.add(self)
 
     def stopReading(self) -> None:
         self.read_by_reactor = False
@@ -50,34 +50,34 @@ class Stranger:
 
     def end(self) -> None:
         self.mine.close()
-        self._turns.remove(self._number)
+        self._throttle.remove(self._number)
 
 
-def test_hundreds_that_hang_up_at_once_leave_turns_to_others() -> None:
+def test_hundreds_that_hang_up_at_once_leave_time_to_others() -> None:
     reactor = Reactor()
-    turns = Turns(reactor)
-    strangers = [Stranger(turns) for _ in range(MANY)]
-    assert reactor.readers == {turns}
+    throttle = HelloThrottle(reactor)
+    strangers = [Stranger(throttle) for _ in range(MANY)]
+    assert reactor.readers == {throttle}
     assert not any(stranger.read_by_reactor for stranger in strangers)
     for stranger in strangers:
         stranger.theirs.close()
-    for turn in range(1, MANY // HELLO_READS_PER_ITERATION + 1):
+    for iteration in range(1, MANY // HELLO_READS_PER_ITERATION + 1):
         assert reactor.readers, "the reactor comes back as long as there is something to read"
-        turns.doRead()
-        assert len(reactor.ended) == turn * HELLO_READS_PER_ITERATION
+        throttle.doRead()
+        assert len(reactor.ended) == iteration * HELLO_READS_PER_ITERATION
     assert set(reactor.ended) == set(strangers)
     assert not reactor.readers
 
 
 def test_who_has_sent_something_stays() -> None:
     reactor = Reactor()
-    turns = Turns(reactor)
-    stranger = Stranger(turns)
+    throttle = HelloThrottle(reactor)
+    stranger = Stranger(throttle)
     stranger.theirs.send(b"\x16")
-    turns.doRead()
-    turns.doRead()
+    throttle.doRead()
+    throttle.doRead()
     assert reactor.ended == []
-    assert reactor.readers == {turns}
+    assert reactor.readers == {throttle}
     stranger.end()
     stranger.theirs.close()
     assert not reactor.readers
