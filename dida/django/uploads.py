@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from pathlib import Path
+from tempfile import gettempdir
 from typing import Any
 
 from django.core.files.storage import FileSystemStorage
@@ -19,7 +20,10 @@ def guard_storages(temporary: Path) -> None:
     save, open_file = storages._save, storages._open
 
     def is_temporary(storage: FileSystemStorage, name: str) -> bool:
-        return Path(storage.path(name)).resolve().is_relative_to(temporary)
+        path, scratch = Path(storage.path(name)).resolve(), Path(gettempdir()).resolve()
+        if scratch.is_relative_to(temporary) and path.is_relative_to(scratch):
+            return False  # an isolated task has its own TMPDIR there, and knows that it does not last
+        return path.is_relative_to(temporary)
 
     def guarded_save(storage: FileSystemStorage, name: str, content: Any) -> Any:
         if is_temporary(storage, name):
