@@ -190,3 +190,9 @@ def test_a_route_without_a_body_refuses_one(http, line):
     for empty in ("", "{ }", "null"):
         response = http.request(*line.split(), content=empty, headers={"Content-Type": "application/json"})
         assert "takes no body" not in response.text
+
+
+@pytest.mark.parametrize("empty", ["{}", "null"])
+def test_running_a_schedule_takes_an_empty_body(http, empty):
+    response = http.post("schedules/absent/run", content=empty, headers={"Content-Type": "application/json"})
+    assert response.json() == http.post("schedules/absent/run").json()
