@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks import __main__ as bench
 from benchmarks import compare, rows
-from benchmarks.common import load, nodes, peers, report
+from benchmarks.common import load, peers, report
 from benchmarks.common.load import Load, LoadFailed, pipelined
 from benchmarks.common.nodes import KEYS, bare, chains, populate, storage
 from benchmarks.common.report import Beside, Figure, Row, Target
@@ -27,6 +27,7 @@ from benchmarks.scheduler import leader
 from benchmarks.tasks import aged
 from benchmarks.tasks.celery_systems import Project
 from tools.harness import nodes as processes
+from tools.harness.memory import resident
 from tools.harness.netcat import Netcat
 
 LEAST_READ = 0.15
@@ -223,7 +224,7 @@ def test_all_of_a_run_is_accounted_for() -> None:
     assert sum(part for step in split for part in step.values()) == pytest.approx(300)
     assert [round(split[0][part]) for part in PARTS] == [30, 100, 100, 20, 0]
     assert load.timed([0.25, 0.5, 0.75]) == Load(2, 500, 750)
-    assert nodes.resident(1) > 0
+    assert resident(1) > 0
 
 
 @pytest.mark.release

@@ -64,7 +64,7 @@ def main(words: Sequence[str]) -> int:
     measured("policies", lambda: policies(given.turns, 8) if given.quick else policies(given.turns))
     measured("scale", lambda: scaling(given.scale))
     report.save(given.folder / "evaluation.json", found)
-    from benchmarks import page  # needs matplotlib, which nothing before does
+    from benchmarks.evaluation import page  # needs matplotlib, which nothing before does
 
     print()
     print(page.table(found))

@@ -31,7 +31,7 @@ KEYS = [f"k{number:02}" for number in range(20)]
 SECOND = next(key for key in KEYS if Groups((1, 2, 3, 4), 2).of_key(key) == 1)
 
 
-class Groups(MemoryNetwork):
+class TwoGroups(MemoryNetwork):
     """Two groups of two, which have all the keys."""
 
     def __init__(self, monkeypatch):
@@ -68,7 +68,7 @@ class Groups(MemoryNetwork):
 
 @pytest.fixture
 def groups(monkeypatch):
-    return Groups(monkeypatch)
+    return TwoGroups(monkeypatch)
 
 
 @pytest.fixture(params=["twisted", "conversation"])

@@ -27,5 +27,5 @@ def test_the_time_of_day_is_virtual_too():
     """Otherwise a busy machine would count more of the leader's periodic work."""
     with replaying() as replay:
         before = time_of_day()
-        replay.leader.turn(2.0)
+        replay.leader.iterate(2.0)
         assert round(time_of_day() - before, 3) == 2.0

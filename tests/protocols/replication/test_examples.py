@@ -36,7 +36,7 @@ def test_each_request_is_encoded_as_shown_and_gets_a_reply_of_its_form(module):
             request, reply = unanswered.pop((receiver, sender)), grammar.decode_reply(line)[1]
             if form := REPLIES.get(type(request)):
                 grammar.structure(reply.object, form)
-                assert reply.object.keys() <= set(form.__struct_fields__)
+                assert reply.object.keys() <= set(form.__struct_encode_fields__)
             else:
                 assert isinstance(request, commit.Forward | views.Install)
         else:

@@ -18,6 +18,7 @@ from dida.machine.project.locate import SystemState
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.backups import BackupBlobs, Setup
 from dida.protocols.wire.messages import Ok, verb_of
+from dida.protocols.wire.status import PcsStatus
 from dida.scheduler.server.backups import BlobExport
 from dida.storage.replication.state.snapshot import parts_of
 from dida.supervisor import backups
@@ -27,6 +28,7 @@ from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Group, Manifest, Repository
 from dida.testing.memory import MemoryStorage
 from tests.support.reporter import RecordingReporter
+from tests.support.statuses import filled_by
 
 
 class System:
@@ -51,7 +53,7 @@ class System:
             case "system", _:
                 return Ok((), {"storage": listed(1, 2), "schedulers": listed(3), "pcs": listed(4)})
             case "status", _:
-                return Ok((), BackupPort(self.folder).status())
+                return Ok((), filled_by(BackupPort(self.folder), PcsStatus))
             case "backup-setup", _:
                 return BackupPort(self.folder).setup(request.secrets)
             case "blobs", _:
@@ -123,7 +125,7 @@ class Site(System):
         """Run the duty so many periods later, and return the problems in the status."""
         self.now += periods * EVERY
         self.duty.run_once(self.now)
-        return "; ".join(pcs.BackupPort(self.folder).status().get("problems", ()))
+        return "; ".join(filled_by(pcs.BackupPort(self.folder), PcsStatus).get("problems", ()))
 
     def newest(self):
         return next(self.repository.newest_first())
