@@ -85,6 +85,16 @@ def test_a_run_on_a_clock_that_is_behind_keeps_its_duration():
     assert (job.start, job.began, job.ended) == (1_000_000, 1_000_000, 1_000_005)
 
 
+def test_a_run_that_was_looked_up_ends_on_a_clock_that_is_behind():
+    it = StoredLedger()
+    it.wall -= 120
+    run = it.submit()
+    it.advance()
+    assert it.ledger.job("r1").id == run
+    it.finish(run)
+    assert it.ledger.job("r1").phase == "done"
+
+
 def test_a_full_storage_is_freed_while_the_clock_is_doubted():
     it = StoredLedger()
     it.wall += 60 * DAY

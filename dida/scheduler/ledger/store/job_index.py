@@ -59,7 +59,7 @@ class JobIndex:
     """Finds the runs that are not compressed, by phase, sender, caller, task id or the beginning of their id.
 
     A run is found in the lists by its current fields. So change its phase only with `set_phase`, and call
-    `before_change` right before changing its `parent`, `call` or tags. Its `id`, `number` and `start` must not change.
+    `before_change` right before changing its `parent`, `call`, `start` or tags. Its `id` and `number` must not change.
     An iterator that a method returns is valid until the next change of any run.
     """
 
