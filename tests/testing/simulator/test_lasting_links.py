@@ -76,3 +76,8 @@ def test_a_shutdown_of_all_nodes_may_outlast_the_faults():
 @pytest.mark.slow
 def test_a_member_behind_a_one_way_link_stays_heard_although_slow_disks_space_out_its_heartbeats():
     assert Simulation(83600031).run() == []
+
+
+@pytest.mark.slow
+def test_a_view_that_settles_in_the_last_round_before_the_deadline_counts():
+    assert Simulation(94701349).run() == []

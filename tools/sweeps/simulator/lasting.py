@@ -23,6 +23,8 @@ from tools.sweeps.simulator.verdict import answers
 
 MAX_PING_TIMEOUTS = 30
 """The number of ping timeouts, after the start deadline, within which the storage must serve in a stable view."""
+ROUNDING_SECONDS = 1e-6
+"""Lets a round begin exactly at the deadline, since only that one shows whether a view had settled by then."""
 SETTLED_ROUNDS = 2
 """How many consecutive rounds of probe requests must be served without a view change."""
 BROKEN_FOR = (0.1, 1.0, 2.5, 3.5)
@@ -96,7 +98,7 @@ class LastingLinks:
         deadline = cluster.now + allowed_seconds
         stopped_by = cluster.now + DRAIN_TIMEOUT
         good_rounds = 0
-        while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
+        while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now <= deadline + ROUNDING_SECONDS):
             if cluster.now < stopped_by and self._is_held_up_by_stops():
                 deadline = cluster.now + ROUND + allowed_seconds
             views, written = len(cluster.views), len(self.probes.acknowledged)
