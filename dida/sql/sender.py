@@ -113,8 +113,6 @@ def envelope_for(input: str, operator: str, fields: Mapping[str, Any], creates_q
     """
     if not is_operator_name(operator):
         raise BadRequest(f"{shown(operator)} is not the name of a task")
-    if test_client() is None:  # a real system would relay the row
-        check_real_system(f"send {operator}")
     whole = str.__str__(expanded(input))
     try:
         size = len(whole.encode())
@@ -129,11 +127,14 @@ def envelope_for(input: str, operator: str, fields: Mapping[str, Any], creates_q
     return Envelope(replace(request, durable=True, delay=0.0, call=with_origin(request.call)), start_at, creates_queue)
 
 
-def row_for(envelope: Envelope) -> dict[str, Any]:
+def row_for(envelope: Envelope, may_commit: bool = True) -> dict[str, Any]:
     """Return the column values of a new outbox row.
 
-    Under the test fixture `dida_client`, the row is marked as sent, so that no real system picks it up.
+    Under the test fixture `dida_client`, the row is marked as sent, so that no real system picks it up. In a test
+    without a test client, a row that `may_commit` raises UserError, since a real system could relay it.
     """
+    if may_commit and test_client() is None:
+        check_real_system(f"send {envelope.request.operator[0]}")
     now = time_of_day()
     return {
         "request_key": envelope.request.id,

@@ -1,17 +1,18 @@
 """Unchanged calls of Celery and of Django's tasks go through the outbox, and never contact DIDA."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 from asgiref.sync import async_to_sync
 from celery import chord, group
 from celery.exceptions import ImproperlyConfigured
 from django.db import transaction
-from django.test import override_settings
+from django.test import override_settings, testcases
 
 from dida.celery.definition import offer_to_test
 from dida.client.sending import shared
+from dida.errors import UserError
 from dida.testing import local_client
 from tests.sql.support import outbox_setting
 from tests.sql.support.sending import unsent
@@ -130,3 +131,42 @@ def test_an_unknown_alias_is_refused(app, echo, task):
     with pytest.raises(ImproperlyConfigured, match="alias in DATABASES"):
         echo.delay(1)
     assert "alias in DATABASES" in next(task.get_backend().check()).msg
+
+
+@pytest.fixture
+def guarded(monkeypatch):
+    monkeypatch.setattr("dida.client.connections.under_test.session.connect", "test")
+
+
+@contextmanager
+def in_a_testcase():
+    atomics = testcases.TestCase._enter_atomics()
+    try:
+        yield
+    finally:
+        testcases.TestCase._rollback_atomics(atomics)
+
+
+def test_a_testcase_needs_no_test_client_since_it_never_commits(db, echo, task, guarded):
+    with in_a_testcase():
+        db.submit("length", "a")
+        echo.delay(1)
+        with transaction.atomic():
+            result = task.enqueue("Ada")
+        assert task.get_result(result.id).status == "READY"
+        assert len(unsent(db)) == 3
+    assert not unsent(db)
+
+
+@on_sqlite
+def test_a_row_that_could_commit_is_refused_without_a_test_client(db, task, guarded):
+    async def view():  # its row takes another thread's connection, which is outside the test's transaction
+        task.enqueue("Ada")
+
+    with transaction.atomic():
+        with pytest.raises(UserError, match="would use your real system"):
+            task.enqueue("Ada")
+        assert not unsent(db)
+    with in_a_testcase(), pytest.raises(UserError, match="would use your real system"):
+        asyncio.run(view())
+    assert not unsent(db)

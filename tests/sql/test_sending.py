@@ -133,3 +133,14 @@ def test_a_key_from_the_applications_own_outbox_is_an_ordinary_key():
         assert keyed.submit(length, "a").id == keyed.submit(length, "a").id
         with pytest.raises(IdInUse):
             keyed.submit(length, "b")
+
+
+def test_a_test_without_a_test_client_cannot_commit_a_row(site, db, monkeypatch):
+    monkeypatch.setattr("dida.client.connections.under_test.session.connect", "test")
+
+    def send():
+        with db.begin(), pytest.raises(UserError, match="cannot send length, because this test would use your real"):
+            db.submit(length, "a")
+
+    site.call(send)
+    assert not unsent(db)

@@ -15,7 +15,7 @@ import dida
 from dida.client.connections.driver import Driver
 from dida.client.system_client import connect_system
 from dida.errors import UserError
-from dida.sql.sender import envelope_for
+from dida.sql.sender import envelope_for, row_for
 from dida.testing import local_client
 from tests.support.apps import write
 
@@ -222,7 +222,7 @@ def test_a_test_client_is_reached_without_pytest(monkeypatch):
     [
         lambda: stock.enqueue(),
         lambda: asyncio.run(stock.aenqueue()),
-        lambda: envelope_for("", "stock", {}),
+        lambda: row_for(envelope_for("", "stock", {})),
     ],
     ids=["enqueue", "aenqueue", "outbox"],
 )

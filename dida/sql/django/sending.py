@@ -41,14 +41,15 @@ def insert(db: Database, envelope: Envelope, session: Any, task_id: str) -> None
     if is_debugging():
         hand_to_debugger(envelope)
         return
+    connection = connections[db.name]
+    is_in_testcase = any(_is_testcase(block) for block in connection.atomic_blocks)
+    row = row_for(envelope, may_commit=not is_in_testcase)
     with transaction.mark_for_rollback_on_error(db.name):  # as for a model's save()
-        statements.insert(OUTBOX, **row_for(envelope))
+        statements.insert(OUTBOX, **row)
     if test_client() is not None:
         _relay_in_test(db, envelope)
         return
-    connection = connections[db.name]
-    # A TestCase may count the commit hooks.
-    if connection.in_atomic_block and not any(_is_testcase(block) for block in connection.atomic_blocks):
+    if connection.in_atomic_block and not is_in_testcase:  # a TestCase may count the commit hooks
         connection.on_commit(_HeldRow(envelope.run_id, task_id))
 
 
