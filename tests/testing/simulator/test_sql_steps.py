@@ -14,10 +14,10 @@ LONG = pytest.mark.long
     ("name", "seed", "complaint"),
     [
         ("an SQL step is not settled", 0, "has committed"),
-        pytest.param("a waiting SQL step is not settled", 14, "has committed", marks=LONG),
+        pytest.param("a waiting SQL step is not settled", 26, "has committed", marks=LONG),
         ("an SQL fence stops nobody", 0, "has committed"),
-        pytest.param("a cut SQL commit counts as a rollback", 26, "has committed", marks=LONG),
-        ("a retry cannot pass an SQL fence", 26, "has not ended"),
+        pytest.param("a cut SQL commit counts as a rollback", 11, "has committed", marks=LONG),
+        ("a retry cannot pass an SQL fence", 1, "has not ended"),
     ],
 )
 def test_the_removal_of_a_rule_is_found(name, seed, complaint):
@@ -28,6 +28,6 @@ def test_the_removal_of_a_rule_is_found(name, seed, complaint):
 
 
 @LONG
-@pytest.mark.parametrize("seed", [1, 14, 26])
+@pytest.mark.parametrize("seed", [0, 1, 11, 26])
 def test_the_same_seeds_pass_with_all_rules(seed):
     assert Simulation(seed, plan=plan_of(seed, SQL)).run() == []
