@@ -7,7 +7,7 @@ value that has been written as JSON, and so does not contain itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, compress, repeat
@@ -49,14 +49,25 @@ def is_written_as_is(value: Any) -> bool:
     return True
 
 
+def are_mixed(keys: Iterable[Any]) -> bool:
+    """Return True if keys are of several classes, or of an enum whose values are."""
+    kinds = set(map(type, keys))
+    return len(kinds) > 1 or any(map(_is_mixed_enum, kinds))
+
+
+@lru_cache(maxsize=1024)
+def _is_mixed_enum(kind: type) -> bool:
+    return issubclass(kind, Enum) and are_mixed(member.value for member in kind)
+
+
 def has_keys_of_one_type(value: Any) -> bool:
-    """Return True if no mapping anywhere in a value has keys of several classes."""
+    """Return True if no mapping anywhere in a value has mixed keys."""
     level = [[value]]
     try:
         while level:
             below: list[Column] = []
             for kind, parts in _groups(level):
-                if kind is dict and len(set(map(type, chain.from_iterable(parts)))) > 1:
+                if kind is dict and are_mixed(chain.from_iterable(parts)):
                     return False
                 if _is_transparent(kind):
                     below += _inner_columns(kind, parts)

@@ -10,7 +10,7 @@ from types import UnionType
 from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from dida.functions.annotations import annotation_of, fields_of, is_model, reachable, unwrap
-from dida.functions.columns import are_identical
+from dida.functions.columns import are_identical, are_mixed
 from dida.functions.json_text import SCALARS, builtin, dump, is_plain
 from dida.functions.leaves import JSON_LEAVES, is_leaf, zone_name
 
@@ -309,5 +309,5 @@ def records_in(value: Any) -> Iterator[Any]:
             yield value
         elif isinstance(value, (Mapping, *_SEQUENCES, set, frozenset)):
             waiting += value.values() if isinstance(value, Mapping) else value
-            if isinstance(value, Mapping) and len(set(map(type, value))) > 1:
+            if isinstance(value, Mapping) and are_mixed(value):
                 yield value

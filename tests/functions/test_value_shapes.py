@@ -1,6 +1,7 @@
 """What a value's text cannot say travels beside it, also through crashes, batches and the debugger."""
 
 import dataclasses
+import enum
 import sys
 from datetime import UTC, datetime
 from typing import Annotated, Any, ClassVar, TypedDict
@@ -181,9 +182,14 @@ class Counts:
     by_key: dict
 
 
+class Code(enum.Enum):
+    NUMBER = 1
+    TEXT = "1"
+
+
+@pytest.mark.parametrize("value", [{1: "int", "1": "str"}, {Code.NUMBER: "int", Code.TEXT: "str"}])
 @pytest.mark.parametrize("annotation", [Any, dict, Counts])
-def test_a_result_with_colliding_keys_is_refused(annotation):
-    value = {1: "int", "1": "str"}
+def test_a_result_with_colliding_keys_is_refused(annotation, value):
     with pytest.raises(dida.InvalidValue, match="use keys of one type"):
         codec(annotation, is_result=True).encode(Counts(value) if annotation is Counts else value, "result")
 
