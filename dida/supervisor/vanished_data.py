@@ -58,6 +58,20 @@ def require_records(project: Project, folder: Path, machine: Machine | None, to_
         raise UserError(f"{problem}: {advice}")
 
 
+def check_fresh_start(project: Project, machine: Machine | None) -> None:
+    """Raise UserError if a system cannot start empty here, or would delete the blobs of the one before it."""
+    from dida.blobs.store import is_content, prepare, store_at
+
+    if has_peers(machine):
+        raise UserError("--fresh is not for this machine, since other servers have the cluster's records: leave it out")
+    if project.blobs:
+        files = store_at(prepare(os.path.expanduser(project.blobs))).files
+        if any(is_content(name) for name, _ in files.sizes()):
+            raise UserError(
+                f"an empty system would delete the blobs in {project.blobs}: move them away, or name another store"
+            )
+
+
 def start_empty(project: Project, machine: Machine | None, reporter: Reporter) -> None:
     """Rename the directories of the stopped nodes, so that the system starts empty. Raises UserError.
 

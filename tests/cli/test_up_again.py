@@ -119,6 +119,20 @@ def test_a_fresh_start_sets_the_records_and_the_blobs_aside(up, tmp_path):
     assert {each.parent.name for each in tmp_path.glob("shop/data/*/mine")} == {"s1.old-1", "blobs.old-1"}
 
 
+def test_a_fresh_start_refuses_a_named_store_whose_blobs_it_would_delete(up, tmp_path):
+    up(config='data = "data"\nstorage-nodes = 1\nblobs = "store"')
+    assert up(line="--fresh").status == 0
+    (blob := tmp_path / "shop/store" / ("a" * 64)).touch()
+    before = set(tmp_path.glob("shop/data/*"))
+
+    refused = up(line="--fresh")
+    (text,) = refused.text.splitlines()
+    assert refused.status == 2 and "would delete the blobs in" in text and "store" in text
+    assert set(tmp_path.glob("shop/data/*")) == before and up().status == 0
+    blob.unlink()
+    assert up(line="--fresh").status == 0
+
+
 @pytest.mark.parametrize("config", ["", "ports = PORT"])
 def test_projects_keep_their_ports_in_whatever_order_they_start(up, config):
     config = config.replace("PORT", str(layout.PORTS["storage"]))
