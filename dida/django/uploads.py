@@ -17,7 +17,7 @@ _ADVICE = "set MEDIA_ROOT, or the storage's location, to an absolute path that d
 def guard_storages(temporary: Path) -> None:
     """Make Django's file storages fail with advice when they save under `temporary`, or miss a file there."""
     storages: Any = FileSystemStorage
-    save, open_file = storages._save, storages._open
+    save, open_file, delete = storages._save, storages._open, storages.delete
 
     def is_temporary(storage: FileSystemStorage, name: str) -> bool:
         path, scratch = Path(storage.path(name)).resolve(), Path(gettempdir()).resolve()
@@ -40,4 +40,9 @@ def guard_storages(temporary: Path) -> None:
                 )
         return open_file(storage, name, mode)
 
-    storages._save, storages._open = guarded_save, guarded_open
+    def guarded_delete(storage: FileSystemStorage, name: str) -> None:
+        if name and is_temporary(storage, name) and not storage.exists(name):  # Django would ignore that
+            raise UserError(f"cannot delete {name}, since the deployment has no uploads: {_ADVICE}")
+        delete(storage, name)
+
+    storages._save, storages._open, storages.delete = guarded_save, guarded_open, guarded_delete
