@@ -59,8 +59,12 @@ def play(case: Case, trace: Callable[[str], None] | None = None) -> Result:
 class Trial:
     """The group of one case, which serves from the start. From seven nodes on, it has a hub."""
 
-    def __init__(self, case: Case, trace: Callable[[str], None] | None = None) -> None:
-        config = Config(majority=case.membership != "available", all_to_all=5 if case.nodes < 17 else 16)
+    def __init__(self, case: Case, trace: Callable[[str], None] | None = None, write_concern: int = 0) -> None:
+        config = Config(
+            majority=case.membership != "available",
+            all_to_all=5 if case.nodes < 17 else 16,
+            write_concern=write_concern,
+        )
         self.case = case
         self.cluster = cluster = Cluster(Random(str(case)), case.nodes, config, Network())
         self.nodes = list(cluster.nodes.values())

@@ -694,7 +694,7 @@ def test_half_of_an_incomplete_view_waits_for_half_of_the_one_before() -> None:
 def test_the_leader_has_on_disk_what_the_view_begins_with() -> None:
     """It got a record from the other node for the new view, which that node enters; then the power fails. The group
     goes on, though the leader's disk does not have that view."""
-    disks = Disks(2, majority=True, gossip_delay=60.0)
+    disks = Disks(2, majority=True, gossip_delay=60.0, write_concern=1)
     one, two = disks.nodes
     disks.write(two, "key")
     disks.crash(one, two)
