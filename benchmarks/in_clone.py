@@ -23,6 +23,12 @@ MODULES = {
 """The modules that such programs use, by folder."""
 
 
+def use_clones_tools() -> None:
+    """Import `tools` from the clone, even if it is a namespace package there and the environment has a regular one."""
+    sys.modules["tools"] = package = ModuleType("tools")
+    package.__path__ = [str(Path.cwd() / "tools")]
+
+
 def use_own_load(name: str) -> None:
     """Import this clone's load generator under that name."""
     spec = spec_from_file_location(name, LOAD)
@@ -42,6 +48,7 @@ def add_folders() -> None:
 
 if __name__ == "__main__":
     sys.path.insert(0, str(Path.cwd()))
+    use_clones_tools()
     if Path("benchmarks/common").is_dir():
         use_own_load("benchmarks.common.load")
     else:

@@ -7,6 +7,7 @@ import json
 import re
 import shutil
 import sqlite3
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -285,3 +286,14 @@ def test_an_archive_that_lacks_tasks_is_no_measurement(tmp_path):
     assert aged._archive(project, 2).dida.value == path.stat().st_size / 2 / 1024
     with pytest.raises(LoadFailed, match="only 2 of 3 tasks"):
         aged._archive(project, 3)
+
+
+def test_a_clone_starts_nodes_with_its_own_tools_in_this_environment(tmp_path):
+    """The tools of release 0.13.0 are a namespace package, which loses against the regular one that is installed."""
+    for folder in ("benchmarks/common", "tools/harness"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "tools/harness/netcat.py").write_text("Netcat = None")
+    (tmp_path / "program.py").write_text("from tools.harness import netcat; print(netcat.__file__)")
+    words = [sys.executable, "-P", compare.IN_CLONE, "program.py"]
+    printed = subprocess.check_output(words, cwd=tmp_path, text=True, timeout=60)
+    assert printed.strip() == str(tmp_path / "tools/harness/netcat.py")
