@@ -52,6 +52,9 @@ def _settings(project: Project, root: Path) -> Iterator[str]:
     if not project.data and project.cluster is None:
         yield f"dida up now keeps records and runs in {data}: for an empty system at each start, use --memory"
 
+    if project.app and project.app.django:
+        yield 'a Django task now waits for its transaction to commit: to send at once, set "enqueue_on_commit": False'
+
     had_majority = level == RULES and project.data
     if not had_majority and defaults_to_majority(structs.replace(project, data=data)):
         yield 'the storage now needs a majority of its nodes: keep that many running, or set membership = "available"'

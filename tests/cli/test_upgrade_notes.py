@@ -40,6 +40,7 @@ def notes_for(config, found=Manifest()):  # noqa: B008 - it is frozen
         ("majority", DATA + "storage-nodes = 3", DATA + "storage-nodes = 3\n" + LATEST),
         ("majority", "storage-nodes = 3\n" + LATEST, 'storage-nodes = 3\n[storage]\nmembership = "available"'),
         ("--memory", LATEST, DATA + LATEST),
+        ("enqueue_on_commit", LATEST + 'django = "site.settings"', LATEST),
         ("drain", APP + 'defaults = "0.6"', APP + 'defaults = "0.7"'),
         ("drain", APP, APP + "[worker]\ndrain = 5"),
         ("catch-up", SCHEDULE + 'catch-up = "all"', SCHEDULE + 'catch-up = "all"\noverlap = "queue"'),
