@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -59,7 +60,7 @@ def pages(bench: Bench) -> Iterator[Row]:
         page.get_by_role("row", name="w2").get_by_text("ready").wait_for()
         os.kill(system.pid("w2"), signal.SIGKILL)
         begun = time.perf_counter()
-        page.get_by_role("row", name="w2").get_by_text("silent").wait_for()
+        page.get_by_role("row", name="w2").get_by_text(re.compile("silent|dead")).wait_for()
         died = Figure(time.perf_counter() - begun, "s")
     paint = Figure(max(painted), "s", tuple(painted))
     yield Row(group="pages", what=f"list of {KEPT:,} runs: first paint", dida=paint)
