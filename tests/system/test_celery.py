@@ -90,8 +90,8 @@ def test_a_terminated_task_may_unwind_but_not_for_ever(app, tmp_path, name, unwo
     result = begun(app, "jobs.stubborn", file := tmp_path / "log")
     result.revoke(terminate=True, signal=name)
     until("its process has ended", lambda: not is_alive(lines(file)[0]), 60)
-    until("the errback has run", lambda: "TaskRevokedError" in lines(file), 60)
-    assert sorted(lines(file)[1:]) == ["TaskRevokedError", *unwound]
+    until("it is revoked", lambda: result.state == "REVOKED", 60)
+    assert lines(file)[1:] == unwound
 
 
 @pytest.mark.parametrize(("victim", "repeated"), [("process", {"safe"}), ("worker", {"safe", "late"})])

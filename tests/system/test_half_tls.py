@@ -39,10 +39,7 @@ def run(tmp_path_factory):
 
 def test_a_system_without_tls_works_and_its_application_has_pyopenssl(run, tmp_path):
     write(tmp_path, {"dida.toml": '[app]\nmodules = ["tasks"]\n[worker]\nthreads = 2', "tasks.py": TASKS})
-    status, text = run(tmp_path, "dida", "check", "dida.toml")
-    verdict, note = text.splitlines()
-    assert (status, verdict) == (0, "dida.toml: ok")
-    assert "open to every local account" in note
+    assert run(tmp_path, "dida", "check", "dida.toml") == (0, "dida.toml: ok\n")
     small = "--storage-nodes=1", "--worker-nodes=1", f"--ports={free_port()}"
     status, text = run(tmp_path, "dida", "up", "--detach", *small)
     try:

@@ -35,9 +35,9 @@ def reserve(ctx: dida.Context, order: Order) -> list:
     seeds = check(f"{ctx.uuid()} {ctx.random.random()} {ctx.started_at} {order.id}")
     ctx.state.set("stock", ctx.state.get("stock", int) - 1)
     with dida.connect() as client:
-        client.submit(inflate, "by client")
+        client.options(key="client").submit(inflate, "by client")
     with sessions.begin() as session:
-        db.using(session).submit(inflate, "by outbox")
+        db.using(session).options(key="outbox").submit(inflate, "by outbox")
     return [seeds, ctx.idempotency_key, ctx.state.get("stock", int)]
 
 
