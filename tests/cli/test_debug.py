@@ -67,7 +67,15 @@ def test_a_step_keeps_its_seeds_and_changes_nothing(root, client, durable):
     assert seeds in failed.reason
     assert key.startswith(f"{failed.id}-0-debug-")
     assert (stock, client.state.get("stock", int)) == (4, 5)
-    assert done.stderr.count("not sent: inflate") == 2
+    assert done.stderr.count("not sent: inflate") == 1
+    assert client.runs().runs[0].run == failed.id
+
+
+@pytest.mark.release
+def test_a_step_sends_nothing_through_the_outbox(root, client):
+    failed = client.run("tea", ["announce"]).outcome()
+    done = command(root, "debug", failed.id, input="y\n", FIXED="1")
+    assert (done.returncode, done.stderr.count("not sent: inflate")) == (0, 1), done.stderr
     assert client.runs().runs[0].run == failed.id
     assert rows(root, "SELECT * FROM dida_outbox") == []
 

@@ -36,9 +36,13 @@ def reserve(ctx: dida.Context, order: Order) -> list:
     ctx.state.set("stock", ctx.state.get("stock", int) - 1)
     with dida.connect() as client:
         client.options(key="client").submit(inflate, "by client")
-    with sessions.begin() as session:
-        db.using(session).options(key="outbox").submit(inflate, "by outbox")
     return [seeds, ctx.idempotency_key, ctx.state.get("stock", int)]
+
+
+@dida.operator
+def announce(word: str) -> None:
+    with sessions.begin() as session:
+        db.using(session).submit(inflate, check(word))
 
 
 @dida.operator
