@@ -5,6 +5,7 @@ from multiprocessing import get_context
 import pytest
 
 from dida.base.permissions import Permission
+from dida.protocols import slowdown
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.server.node import StorageNode
 from tools.sweeps.whole_system.seeds import play
@@ -19,10 +20,19 @@ def test_every_verb_that_changes_something_has_a_user_or_a_reason():
     assert changing - JUDGED == set(WITHOUT_USER)
 
 
+def play_with_statistics(file):
+    slowdown.SCHEDULER_STATISTICS = file
+    return play(1, sorted(USERS))
+
+
 @pytest.mark.system
-def test_a_seed_repeats_exactly_and_its_users_send_their_verbs():
+def test_a_seed_repeats_exactly_and_its_users_send_their_verbs(tmp_path):
+    """A seed plays alike on an idle machine, and on one where it waits for a core nine tenths of the time."""
+    idle, busy = tmp_path / "idle", tmp_path / "busy"
+    idle.write_text("100 0 1")
+    busy.write_text("100 900 1")
     with get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
-        first, second = pool.starmap(play, [(1, sorted(USERS))] * 2, chunksize=1)
+        first, second = pool.map(play_with_statistics, [idle, busy], chunksize=1)
     assert first.fingerprint == second.fingerprint
     assert first.findings == {}
     assert JUDGED - first.verbs == set()

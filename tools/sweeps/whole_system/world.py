@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import time
 from collections.abc import Awaitable, Callable
 from itertools import count, islice
 from pathlib import Path
@@ -16,6 +15,7 @@ from twisted.python.failure import Failure
 
 import dida.protocols.clock
 import dida.protocols.links
+import dida.protocols.slowdown
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.base.placement import Groups
 from dida.client.requests.conversation import Conversation
@@ -152,11 +152,12 @@ def _on_broken_invariant(status: int) -> None:
 
 
 def _patch_modules(network: Network, seed: int) -> None:
-    """Replace the connections, the clocks, the random bytes and the workers' threads for the rest of this process."""
+    """Replace the connections, clocks, load, random bytes and workers' threads for the rest of this process."""
     dida.protocols.links.endpoint = lambda reactor, host, port, **options: Endpoint(reactor, host)
     dida.protocols.clock.time = SimpleNamespace(
-        time=lambda: EPOCH + network.now, clock_gettime=lambda clock: network.now, process_time=time.process_time
+        time=lambda: EPOCH + network.now, clock_gettime=lambda clock: network.now, process_time=lambda: 0.0
     )
+    dida.protocols.slowdown.SCHEDULER_STATISTICS = Path(os.devnull)
     os.urandom = random._urandom = random.Random(f"bytes {seed}").randbytes
     random.seed(seed)
     Threads.__init__ = _run_inline
