@@ -130,7 +130,7 @@ def run(setup: str, group: int, groups: int, selection: str) -> None:
             "-k",
             selection,
         ]
-        command += ["-p", "celery.contrib.pytest", "--junitxml=report.xml"]
+        command += ["-p", "celery.contrib.pytest", "-o", "dida_connect=real", "--junitxml=report.xml"]
         with (folder / "tests.log").open("w") as log:
             subprocess.run(command, cwd=folder, env=os.environ | variables, stdout=log, stderr=log, timeout=3600)
 
