@@ -15,7 +15,7 @@ from threading import Event, Thread
 
 import dida
 from dida.errors import DidaError
-from dida.protocols.clock import sleep
+from dida.protocols.clock import sleep, time_of_day
 from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 
@@ -41,6 +41,8 @@ GRACE = "blob-grace = 600"
 USERS = ("ada", "bo", "cy", "di")
 FORGETTING_SECONDS = 35
 """After this time, no storage node lists a scheduler that is down."""
+AGE_SECONDS = 3600
+"""This is longer than any seed takes."""
 
 
 @dataclass
@@ -307,19 +309,29 @@ class Sweep:
         machine("up --detach", self._env)
         try:
             with machine.connect() as d:
-                self._await_expiry(d)
+                self._await_expiry(d, machine)
                 return list(_compare(d, promise, gaps, unsaved))
         finally:
             machine.power_off()
             shutil.rmtree(machine.folder / "data", ignore_errors=True)
 
-    def _await_expiry(self, d):
+    def _await_expiry(self, d, machine):
         """Wait until the store has dropped a file that was released after the recovery."""
         with suppress(DidaError):  # the backup has named no store
             canary = d.blobs.put(b"canary", keep=True)
             d.blobs.delete(canary)
+            self._age_files(machine)
             until("the grace period has passed", lambda: _content(d, canary) is None)
             sleep(1)
+
+    def _age_files(self, machine):
+        """Make the store's files older, since the time by which they expire lags by the age of the backup."""
+        then = int(time_of_day()) - AGE_SECONDS
+        for file in (machine.folder / "data/blobs").rglob("*"):
+            with suppress(FileNotFoundError):
+                os.utime(file, (then, then))
+        with self._s3.lock:
+            self._s3.times.update((path, then) for path in self._s3.objects if path.startswith("/blobs/"))
 
 
 def _content(d, file):
