@@ -84,6 +84,7 @@ class Channel(virtual.Channel):
             raise UserError(f"a flow would send {name} again at every replay: write await flow.call(task, ...)")
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         task = TaskMessage(headers, properties, message["body"], message["content-type"], message["content-encoding"])
+        task.check_eta()
         task = with_inherited_mark(task)
         is_held = holds_back.get()
         is_retry = is_held is not None and headers.get("retries")
