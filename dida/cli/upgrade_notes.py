@@ -29,7 +29,13 @@ def upgrade_notes(project: Project, root: Path, declared: Declared, found: Manif
     if not _is_from_earlier_release(project, root):
         return []
 
-    notes = [*_settings(project, root), *_schedules(declared), *_queued_tasks(found), *_exclusions(project, root)]
+    notes = [
+        *_settings(project, root),
+        *_frameworks(project),
+        *_schedules(declared),
+        *_queued_tasks(found),
+        *_exclusions(project, root),
+    ]
     return [*notes, "this project comes from an earlier release: read the upgrade notes for the other changes"]
 
 
@@ -61,6 +67,19 @@ def _settings(project: Project, root: Path) -> Iterator[str]:
 
     if level not in ("0.7", RULES) and "drain" not in project.worker:
         yield "a stop now waits up to an hour for running tasks: to wait less, set drain in [worker]"
+
+
+def _frameworks(project: Project) -> Iterator[str]:
+    app = project.app
+    if app is None or app.defaults not in ("", "0.5"):
+        return
+
+    if app.django:
+        yield "a Django task no longer has a time limit of 30 seconds: give those that could hang a timeout"
+    if app.celery:
+        yield "a revoked or expired Celery task no longer calls its errbacks: clean up in a receiver of task_revoked"
+        yield "errors in a Celery task's throws now count as expected: to see them in dida failures, add --expected"
+        yield "Celery's bootsteps now run if they need only the worker's timer: remove those that should not"
 
 
 def _schedules(declared: Declared) -> Iterator[str]:
