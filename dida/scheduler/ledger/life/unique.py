@@ -108,6 +108,9 @@ class UniqueRuns:
         key, debounce = new.option("unique"), new.option("debounce")
         if (debounce and not key) or (new.option("max_wait") and not debounce):
             raise BadRequest("debounce needs a unique key" if debounce else "max_wait needs debounce")
+        if not key:
+            return None
+
         runs, now = self._open.get(key, []), self._jobs.environment.wall()
         must_share_queue = debounce and "queue" not in new.unset
         if runs and (runs[0].operators != new.operators or (must_share_queue and runs[0].queue != new.queue)):

@@ -57,8 +57,14 @@ class Entry(Struct, gc=False):
     @property
     def bytes(self) -> int:
         """The approximate bytes of memory that this entry uses."""
-        encoded = len(self.encoded) + STRING_OVERHEAD_BYTES if self.encoded is not None else 0
-        return VERSION + bytes_of(self.value) + (0 if self.id is None else bytes_of(self.id)) + encoded
+        size = VERSION
+        if self.value is not None:
+            size += bytes_of(self.value)
+        if self.id is not None:
+            size += bytes_of(self.id)
+        if self.encoded is not None:
+            size += len(self.encoded) + STRING_OVERHEAD_BYTES
+        return size
 
     @property
     def version(self) -> Version:
