@@ -299,7 +299,10 @@ class DeploymentInfo(_Fields):
     open_runs: int | None
     """How many outermost runs are open on this version."""
     other_flows: dict[str, int] | None
-    """After a deployment or a rollback, how many open workflows stay on each other version."""
+    """After a deployment or a rollback, how many open workflows stay on each other version.
+
+    The empty version stands for the workers' own code.
+    """
     warning: str | None
     installers: dict[str, str] | None
     """The tool (uv or pip) that installed the requirements on each worker.

@@ -74,6 +74,27 @@ def test_an_upgrade_by_version_takes_only_the_workflows_that_are_on_it_now():
     assert found == [[stays], [resumed], [stays, resumed]]
 
 
+def test_a_deployment_counts_the_workflows_that_stay_on_other_code():
+    """That includes the workers' own code, whose edits still reach the workflows from before the first deployment."""
+    it = StoredLedger()
+    undeployed = parked_workflow(it)
+    it.submit()
+    it.advance()
+    assert it.ledger.deployments.other_flows() == {}
+
+    first = deploy(it, 1)
+    parked_workflow(it)
+    second = deploy(it, 2)
+    for _ in range(2):
+        assert it.ledger.deployments.other_flows() == {"": 1, first: 1}
+        it.fail_over()
+
+    it.answer(Retry(undeployed))
+    assert it.ledger.deployments.other_flows() == {first: 1}
+    it.ledger.deployments.change(Deploy("clear"))
+    assert it.ledger.deployments.other_flows() == {first: 1, second: 1}
+
+
 def test_a_resumed_workflow_matches_the_version_that_it_has_left():
     it = StoredLedger()
     bad = deploy(it, 1)

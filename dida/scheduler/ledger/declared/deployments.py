@@ -149,7 +149,10 @@ class Deployments:
         return found[0] if found else prefix
 
     def other_flows(self) -> dict[str, int]:
-        """Return how many open outermost workflows are on each version other than the current one."""
+        """Return how many open outermost workflows are on each version other than the current one.
+
+        The empty version stands for the workers' own code.
+        """
         return {version: count for version, count in self._jobs.versions.flows.items() if version != self.current}
 
     def amend(self, version: str, manifest: Manifest) -> None:
