@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from dida.base.fsync import sync_parents
+from dida.base.ownership import make_directory
 from dida.base.placement import Groups
 from dida.errors import UserError
 from dida.machine.cluster.folder import Machine
 from dida.machine.project.config import Project
+from dida.machine.project.files import StateFolder
 from dida.machine.project.last_start import last_data
 from dida.machine.project.membership import replication_factor
 from dida.storage.disk import archive, shrinking
@@ -56,6 +59,23 @@ def require_records(project: Project, folder: Path, machine: Machine | None, to_
     if problem := vanished_records(project, folder):
         advice = f"mount its disk, or run dida recover with a backup; to start empty, {to_start_empty}"
         raise UserError(f"{problem}: {advice}")
+
+
+def take_over_blobs(project: Project, folder: Path) -> None:
+    """Move the blobs of a memory-only system into a new default data directory. Raises UserError.
+
+    Kept blobs outlast that system's records, and the user's database may have their handles. `folder` is the project's
+    `.dida`.
+    """
+    files = StateFolder(folder)
+    if project.blobs or not project.data or Path(project.data).resolve() != files.data.resolve():
+        return
+    store = files.data / "blobs"
+    with archive.explained(store):
+        if files.blobs.is_dir() and not store.exists():
+            make_directory(files.data)
+            files.blobs.rename(store)
+            sync_parents(store)
 
 
 def check_fresh_start(project: Project, machine: Machine | None) -> None:

@@ -72,6 +72,30 @@ def test_the_last_data_directory_is_used_again_even_after_a_start_in_memory(up):
     assert up(config='data = "other"').data == "other"
 
 
+@pytest.mark.parametrize(
+    ("line", "config", "place"),
+    [
+        ("", "", ".dida/data/blobs"),
+        ("--fresh", "", ".dida/blobs"),
+        ("--data mine", "", ".dida/blobs"),
+        ("", 'blobs = "store"', ".dida/blobs"),
+    ],
+)
+def test_the_default_data_directory_takes_over_the_blobs_of_a_system_in_memory(up, tmp_path, line, config, place):
+    """Kept blobs outlast such a system, and their handles may be in the user's database."""
+    up(line="--memory")
+    (tmp_path / "shop/.dida/blobs/kept").touch()
+    assert up(line=line, config=config).status == 0
+    assert list(tmp_path.glob("shop/**/kept")) == [tmp_path / "shop" / place / "kept"]
+
+
+def test_the_default_data_directory_keeps_its_blobs_after_a_start_in_memory(up, tmp_path):
+    up()
+    up(line="--memory")
+    (later := tmp_path / "shop/.dida/blobs/later").touch()
+    assert up().status == 0 and later.exists()
+
+
 def test_a_script_stays_in_memory(up, tmp_path, monkeypatch):
     up(line="--data mine")
     (tmp_path / "script").write_text("status\n")
