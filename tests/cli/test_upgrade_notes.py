@@ -44,6 +44,7 @@ def notes_for(config, found=Manifest()):  # noqa: B008 - it is frozen
         ("time limit", APP + 'django = "site.settings"', APP + 'django = "site.settings"\ndefaults = "0.6"'),
         ("time limit", APP + 'django = "site.settings"\ndefaults = "0.5"', APP),
         ("errbacks", APP + 'celery = "shop.app"', APP + 'celery = "shop.app"\ndefaults = "0.6"'),
+        ("errbacks", APP + 'celery = "shop.app"\ndjango = "site.settings"', APP + 'django = "site.settings"'),
         ("throws", APP + 'celery = "shop.app"\ndefaults = "0.5"', APP),
         ("bootsteps", APP + 'celery = "shop.app"', LATEST + 'celery = "shop.app"'),
         ("drain", APP + 'defaults = "0.6"', APP + 'defaults = "0.7"'),

@@ -12,7 +12,7 @@ from django.test import override_settings, testcases
 
 from dida.celery.definition import offer_to_test
 from dida.client.sending import shared
-from dida.errors import UserError
+from dida.errors import InvalidValue, UserError
 from dida.testing import local_client
 from tests.sql.support import outbox_setting
 from tests.sql.support.sending import unsent
@@ -78,6 +78,13 @@ def test_an_unsent_task_is_ready(db, task):
     assert result.id == unsent(db)[0].run_id
     for found in (task.get_result(result.id), async_to_sync(task.aget_result)(result.id)):
         assert (found.status, found.args) == ("READY", ["Ada"])
+
+
+@on_sqlite
+def test_a_task_that_is_due_beyond_the_longest_delay_gets_no_row(db, echo):
+    with pytest.raises(InvalidValue, match="at most 3,660 days"):
+        echo.apply_async([1], countdown=3661 * 86_400)
+    assert not unsent(db)
 
 
 @on_sqlite

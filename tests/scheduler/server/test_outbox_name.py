@@ -4,9 +4,17 @@ from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred
 
+from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.protocols.deadlines import Deadlines
+from dida.protocols.replication.views import Member
 from dida.protocols.wire.outbox import ReportOutbox
+from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.scheduling import LeastActive
+from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.outboxes import OutboxControl, is_default_data
+from dida.storage.replication.base.config import Config
+from dida.storage.server.node import StorageNode
+from tests.support.memory_network import MemoryNetwork
 from tools.harness.leaders import LeadingScheduler
 
 
@@ -61,3 +69,32 @@ def test_a_project_that_names_no_data_directory_is_the_same_system_as_in_memory(
 def test_any_other_data_directory_makes_a_new_system():
     for data in ("/srv/shop/data/sc1", "/srv/other/.dida/data/sc1"):
         assert name_of("/srv/shop", data) != name_of("/srv/shop", data)
+
+
+def test_the_same_project_directory_on_another_host_is_another_system(monkeypatch):
+    here = name_of("/srv/shop", "/srv/shop/.dida/data/sc1")
+    monkeypatch.setattr("socket.gethostname", lambda: "staging")
+    assert name_of("/srv/shop", "/srv/shop/.dida/data/sc1") != here
+
+
+def name_from_node(monkeypatch, **options):
+    """Return the name that a scheduler node with these options gives a new system in /srv/shop."""
+    network = MemoryNetwork(monkeypatch)
+    storage, me = StorageAddress(1, "s1", Address("a", 5001)), NodeAddress("sc1", Address("a", 2001))
+    executions = Executions(LeastActive(), me.id, 20.0, 100)
+    scheduler = SchedulerNode(network, me, executions, storage=[storage], project="/srv/shop", **options)
+    nodes = {storage.address: StorageNode(network, Member("1:a", 1, "s1", "a:5001"), Config(), ())}
+    for address, node in (nodes | {me.address: scheduler}).items():
+        network.listen(address, node)
+        node.start()
+    network.run(10)
+    return network.result(scheduler.cmd_report_outbox(ReportOutbox("shop", "relay"))).object["system"]
+
+
+def test_a_node_with_the_default_data_directory_gives_the_name_that_it_gives_in_memory(monkeypatch):
+    assert name_from_node(monkeypatch, data="/srv/shop/.dida/data/sc1") == name_from_node(monkeypatch)
+
+
+def test_a_new_cluster_is_not_named_after_its_leaders_project(monkeypatch):
+    """It may outlive that server, where another system can then start."""
+    assert name_from_node(monkeypatch, data="/srv/shop/.dida/data/sc1", failover=True) != name_from_node(monkeypatch)

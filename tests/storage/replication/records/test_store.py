@@ -172,6 +172,14 @@ def test_fewer_versions_are_kept(most: int) -> None:
     assert len(before.versions("many")) == 15
 
 
+@pytest.mark.parametrize("text", ["a" * 1000, "\N{GRINNING FACE}" * 1000], ids=["ascii", "wide"])
+def test_an_entry_counts_the_memory_of_its_value_and_its_id(text: str) -> None:
+    """A node would otherwise run out of memory before it counts as full."""
+    empty = Entry(1, 1, None, None, None).bytes
+    for each in (Entry(1, 1, text, None, None), Entry(1, 1, None, text, None)):
+        assert each.bytes - empty == pytest.approx(sys.getsizeof(text), rel=0.1)
+
+
 def test_many_versions_are_loaded_with_few_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
     """A copy has the newest one first, so each belongs behind all that are there."""
     is_newer, compared = Entry.is_newer, count()
