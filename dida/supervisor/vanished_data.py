@@ -67,15 +67,20 @@ def take_over_blobs(project: Project, folder: Path) -> None:
     Kept blobs outlast that system's records, and the user's database may have their handles. `folder` is the project's
     `.dida`.
     """
+    from dida.blobs.files import MARKER
+
     files = StateFolder(folder)
     if project.blobs or not project.data or Path(project.data).resolve() != files.data.resolve():
         return
-    store = files.data / "blobs"
-    with archive.explained(store):
-        if files.blobs.is_dir() and not store.exists():
-            make_directory(files.data)
-            files.blobs.rename(store)
-            sync_parents(store)
+    old, new = files.blobs, files.data / "blobs"
+    with archive.explained(old):
+        if new.exists() or all(each.name == MARKER for each in old.glob("*")):
+            return
+        make_directory(files.data)
+        if old.is_symlink() or old.stat().st_dev != files.data.stat().st_dev:
+            raise UserError(f"the blobs in {old} belong in {new}, but cannot be renamed: move them there")
+        old.rename(new)
+        sync_parents(new)
 
 
 def check_fresh_start(project: Project, machine: Machine | None) -> None:

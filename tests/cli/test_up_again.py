@@ -89,6 +89,19 @@ def test_the_default_data_directory_takes_over_the_blobs_of_a_system_in_memory(u
     assert list(tmp_path.glob("shop/**/kept")) == [tmp_path / "shop" / place / "kept"]
 
 
+def test_blobs_behind_a_link_are_left_for_the_user_to_move(up, tmp_path):
+    (store := tmp_path / "shop/big").mkdir(parents=True)
+    (tmp_path / "shop/.dida").mkdir()
+    (tmp_path / "shop/.dida/blobs").symlink_to("../big")
+    (store / "kept").touch()
+    refused = up()
+    (text,) = refused.text.splitlines()
+    assert refused.status == 2 and ".dida/data/blobs" in text and "move them" in text
+
+    (store / "kept").rename(store / "dida-blobs")  # an empty store has only its marker
+    assert up().status == 0
+
+
 def test_the_default_data_directory_keeps_its_blobs_after_a_start_in_memory(up, tmp_path):
     up()
     up(line="--memory")
