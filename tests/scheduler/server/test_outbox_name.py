@@ -11,14 +11,14 @@ from dida.protocols.wire.outbox import ReportOutbox
 from dida.scheduler.executions.executions import Executions
 from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
-from dida.scheduler.server.outboxes import OutboxControl, is_default_data
+from dida.scheduler.server.outboxes import OutboxControl, place_of
 from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
 from tests.support.memory_network import MemoryNetwork
 from tools.harness.leaders import LeadingScheduler
 
 
-def relay_of(leader, home="/data", place="project", has_default_data=False):
+def relay_of(leader, home="/data", place=""):
     """Return a function that reports an outbox, and a list that gets the system's name from each reply."""
 
     def run(work):
@@ -33,7 +33,7 @@ def relay_of(leader, home="/data", place="project", has_default_data=False):
         answer.addCallback(lambda reply: names.append(reply.object["system"]))
 
     driver = SimpleNamespace(run=run)
-    control = OutboxControl(leader.machine, driver, Deadlines(leader.clock), home, place, has_default_data)
+    control = OutboxControl(leader.machine, driver, Deadlines(leader.clock), home, place)
     names = []
     return report, names
 
@@ -55,15 +55,27 @@ def test_a_relay_hears_only_a_name_that_is_committed():
 
 def name_of(project, data):
     """Return the name of a new system."""
-    report, names = relay_of(LeadingScheduler(), data, project, is_default_data(data, project))
+    report, names = relay_of(LeadingScheduler(), data, place_of(data, project, "a:2000"))
     report()
     (name,) = names
     return name
 
 
-def test_a_project_that_names_no_data_directory_is_the_same_system_as_in_memory():
+def test_the_default_data_directory_takes_over_the_name_of_the_system_in_memory():
     assert name_of("/srv/shop", "/srv/shop/.dida/data/sc1") == name_of("/srv/shop", None)
     assert name_of("/srv/copy", "/srv/copy/.dida/data/sc1") != name_of("/srv/shop", None)
+
+
+def test_a_start_in_memory_beside_the_default_data_directory_is_another_system(tmp_path):
+    """It would take the rows of the durable system's outbox, and forget their runs."""
+    (tmp_path / ".dida/data").mkdir(parents=True)
+    project = str(tmp_path)
+    assert name_of(project, None) == name_of(project, None) != name_of(project, f"{project}/.dida/data/sc1")
+
+
+def test_a_daemon_in_memory_keeps_its_name_across_restarts():
+    assert name_of(None, None) == name_of(None, None)
+    assert name_of(None, "/data") != name_of(None, "/data")
 
 
 def test_any_other_data_directory_makes_a_new_system():
