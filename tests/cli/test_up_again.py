@@ -125,6 +125,21 @@ def test_a_copy_does_not_inherit_a_data_directory_outside_itself(up, tmp_path):
     assert up("copy").data == ".dida/data"
 
 
+@pytest.mark.parametrize("first", ["", "--memory"])
+def test_nor_does_the_copy_of_a_project_that_has_never_recorded_its_ports(up, tmp_path, first):
+    """Release 0.13.0 leaves such a project, and people copy it to try the upgrade."""
+    up(line=f"--data {tmp_path}/disk")
+    (tmp_path / "shop/.dida/ports.json").unlink()
+    shutil.copytree(tmp_path / "shop", tmp_path / "copy")
+    if first:
+        (tmp_path / "copy/.dida/system-id").unlink()  # a start of that release has given the copy its own name
+    up("copy", first)
+    assert up("copy").data == ".dida/data"
+
+    (tmp_path / "shop").rename(tmp_path / "moved")
+    assert up("moved").data == f"{tmp_path}/disk"
+
+
 @pytest.mark.parametrize("is_empty", [False, True])
 @pytest.mark.parametrize("line", ["", "--data ./disk/"])
 def test_vanished_data_is_refused_until_the_user_asks_for_a_fresh_start(up, tmp_path, line, is_empty):

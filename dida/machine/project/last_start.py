@@ -17,8 +17,10 @@ from msgspec import Struct, json
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import make_directory
+from dida.errors import UserError
 from dida.machine.project.config import CLUSTER_DATA
 from dida.machine.project.files import FOLDER, StateFolder
+from dida.machine.project.system_id import belongs_to_another
 from dida.protocols.security.files import replace_file, write
 
 DEFAULT_DATA = str(StateFolder(Path(FOLDER)).data)
@@ -45,8 +47,13 @@ def last_data(folder: Path) -> str:
     except (FileNotFoundError, NotADirectoryError):
         return ""
     root = folder.parent.resolve()
-    if _is_copy(folder) and not (root / data).resolve().is_relative_to(root):
-        return ""
+    if (root / data).resolve().is_relative_to(root):
+        return data
+    if StateFolder(folder).ports.exists():
+        return "" if _is_copy(folder) else data
+    with suppress(UserError):  # a start reports why it cannot read that directory
+        if belongs_to_another(root / data, folder):
+            return ""
     return data
 
 
