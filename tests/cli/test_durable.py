@@ -101,6 +101,8 @@ def test_cancel_says_what_a_run_still_waits_for(url, d):
     assert (done.exit_code, second) == (0, f"run {delayed.id} is cancelled")
     if flow.status().state == "going on":  # else 10 s have passed, and this cancellation has stopped it
         assert first.startswith(f"run {flow.id}: cancellation requested, waiting for signal tidy; a second cancel")
+        flow.signal("tidy", 1)
+    assert flow.outcome().state != "going on"  # a later deploy on this system would count it
 
 
 def test_running_is_a_state(url, d):
