@@ -113,6 +113,7 @@ def test_responses_have_only_the_declared_members(url):
     ask(f"POST /v1/runs/{flow}/signals/approve", {"value": True})
     for path in ("deployments/rollback", "deployments/clear", "queues/q/purge", "schedules/s/run"):
         ask(f"POST /v1/{path}")
+    ask(f"GET /v1/runs/{slow}?wait=20")  # although cancelled, it stays in its queue until its code has stopped
     for path in ("queues/q", "schedules/s"):
         ask(f"GET /v1/{path}")
         ask(f"POST /v1/{path}/pause")
