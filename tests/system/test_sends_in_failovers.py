@@ -153,6 +153,7 @@ def test_an_isolated_leader_fails_no_send_from_a_machine_that_still_reaches_it(t
         (leader,) = (number for number, name in enumerate(SERVERS, 1) if name in url)
         others = [number for number in (1, 2, 3) if number != leader]
         words = [sys.executable, "send.py", SERVERS[others[0] - 1], first("token new runner web").split()[0]]
+        until("the token has reached every server", lambda: all("web" in server("token list") for server in cluster))
         sender = stack.enter_context(web.popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
 
         def send_each_kind():
