@@ -36,8 +36,13 @@ class Site:
         return (self.folder / "events").read_text().split()[::2]
 
     def parent(self):
-        (pid,) = (pid for pid in runners(self.worker) if parent_of(pid) == self.worker.pid)
-        return pid
+        """Return the parent's pid, once any that a save has replaced has ended."""
+
+        def only_parent():
+            pids = [pid for pid in runners(self.worker) if parent_of(pid) == self.worker.pid]
+            return len(pids) == 1 and pids[0]
+
+        return until("there is one parent", only_parent, 10)
 
 
 @pytest.fixture(scope="module")
