@@ -6,6 +6,7 @@ import pydantic
 import pytest
 
 import dida
+from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import Error
 from dida.protocols.wire.runs import ListRuns
 from dida.protocols.wire.sensitive import for_viewer
@@ -26,9 +27,9 @@ def accepted(d, is_old):
         ledger.table.put(Format("ledger", 7))
         ledger.jobs.format = 7
     yield
-    ledger.environment.scheduler_format = 8
+    ledger.environment.scheduler_format = LEDGER_FORMAT
     d.resume_queue("default")
-    assert ledger.table[Format]["ledger"].number == 8
+    assert ledger.table[Format]["ledger"].number == LEDGER_FORMAT
 
 
 class Patch(pydantic.BaseModel, frozen=True):

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Awaitable, Iterable
 from heapq import heappop, heappush
+from inspect import iscoroutine
+from typing import Any
+from weakref import WeakKeyDictionary
 
 from dida.protocols.wire.flows import Event
 
@@ -66,3 +70,30 @@ class Mailbox:
         self._admitted, found = None, self._unread[name].popleft()
         self._match(name)
         return found
+
+
+class Races:
+    """Remembers which signals a flow has passed to `flow.first` together with a sleep.
+
+    Such a sleep is those signals' timeout. A signal or a sleep inside one of the user's coroutines does not count.
+    """
+
+    def __init__(self) -> None:
+        self._names: WeakKeyDictionary[Awaitable[Any], str] = WeakKeyDictionary()
+        self._rivals: WeakKeyDictionary[Awaitable[Any], tuple[str, ...]] = WeakKeyDictionary()
+
+    def add_wait(self, wait: Awaitable[Any], name: str) -> None:
+        """Register the coroutine of a wait for the signal `name`, or of a sleep if `name` is empty."""
+        self._names[wait] = name
+
+    def begin(self, branches: Iterable[Awaitable[Any]]) -> None:
+        """Note that these branches are about to race."""
+        waits = {each: self._names[each] for each in branches if iscoroutine(each) and each in self._names}
+        signals = tuple(dict.fromkeys(filter(None, waits.values())))
+        for wait, name in waits.items():
+            if not name:
+                self._rivals[wait] = signals
+
+    def rivals_of(self, branch: Awaitable[Any]) -> tuple[str, ...]:
+        """Return the signals that race with a branch, if that branch is nothing but a sleep."""
+        return self._rivals.get(branch, ())

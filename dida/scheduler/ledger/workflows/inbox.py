@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from math import inf
 
 from dida.protocols.wire.flows import ENTRY_BYTES, Event
 from dida.scheduler.ledger.store.rows import HeldSignal
@@ -57,7 +58,7 @@ class Inbox:
         self.load(row := HeldSignal(f"{self._run}/{self._number + 1}", signal))
         self._table.put(row)
 
-    def has(self, name: str, before: float) -> bool:
+    def has(self, name: str, before: float = inf) -> bool:
         """Return True if a signal of that name had arrived by that time."""
         return name in self._by_name and self._by_name[name][0].event.time <= before
 
