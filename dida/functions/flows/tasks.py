@@ -13,7 +13,18 @@ MAX_RANGES = 1000
 class Task:
     """One coroutine of a flow. When it finishes, it is appended to the `ended` queue."""
 
-    __slots__ = ("calls", "cancelled", "code", "context", "ended", "error", "known", "parent", "value")
+    __slots__ = (
+        "calls",
+        "cancelled",
+        "code",
+        "context",
+        "ended",
+        "error",
+        "has_failed_sibling",
+        "known",
+        "parent",
+        "value",
+    )
 
     def __init__(
         self,
@@ -36,6 +47,8 @@ class Task:
         self.value: Any = None
         self.error: BaseException | None = None
         self.cancelled = False
+        self.has_failed_sibling = False
+        """True if the task was cancelled because another task of its `map`, `gather` or `first` has failed."""
         self.calls: list[int] = []
         """The command numbers of the calls that this task and its subtasks made before any cancellation."""
 

@@ -38,6 +38,7 @@ class Lifecycle(Protocol):
     streams: Streams
     answers: Answers
     crowded: bool
+    format: int
 
     def add_child(self, parent: Job, child: Job) -> None: ...
     def enter(self, job: Job, phase: str) -> None: ...
