@@ -319,9 +319,12 @@ class RedoInfo(_Fields):
     """The calls whose outcomes are forgotten."""
     redone_total: int
     later: list[dict[str, str]]
-    """The calls after them, which run again if their input changes or they have not succeeded."""
+    """The calls after them, which run again if their input changes."""
     later_total: int
     dropped_signals: int
+    at_once: list[dict[str, str]]
+    """The calls that came after a sleep or a timeout. If they run again, they do not wait for it."""
+    at_once_total: int
 
 
 class UpgradeInfo(_Fields):

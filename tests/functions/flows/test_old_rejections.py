@@ -6,7 +6,7 @@ import pytest
 
 import dida
 from dida.scheduler.ledger.store.rows import RecordedCommand
-from dida.scheduler.ledger.workflows.history import difference
+from dida.scheduler.ledger.workflows.differences import difference
 
 OLD_REASON = "invalid value for signal answer: 'hunter2' is not one of yes, no"
 

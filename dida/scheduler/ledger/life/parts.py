@@ -234,6 +234,8 @@ class JobParts(ABC):
             backlog.hold(job)
             backlog.release(job)
             backlog.add_returning(job)
+        elif job.is_held:
+            backlog.delay(job)
         elif job.not_before and job.not_before > self.environment.wall():
             backlog.delay(job)
             self.timers.add((job.not_before, job.id))

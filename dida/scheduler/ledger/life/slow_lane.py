@@ -155,7 +155,8 @@ class SlowLane:
         if job.phase != RUNNING or not job.flow:
             return job.phase == RUNNING
         history = self._jobs.flows.histories[job.id]
-        return history.seen < len(history.events)
+        waits_for_redo = job.is_held or (history.revision is not None and job.id in self._jobs.families.children)
+        return history.seen < len(history.events) and not waits_for_redo
 
     def _root_of(self, job: Job) -> Job:
         *_, root = self._jobs.families.lineage(job)

@@ -53,6 +53,7 @@ class Compensations:
 
     def pass_to_parent(self, job: Job) -> None:
         """Pass the compensations of a successful run to its parent."""
+        self.take_from_superseded(job, job)
         rows = [row for rows in self.pending.pop(job.id, {}).values() for row in rows]
         if not job.parent or job.undoing:
             for row in rows:
@@ -71,6 +72,20 @@ class Compensations:
             self.register(heir, job.id, row)
         if job.unwanted:
             self.start_all(heir, job.id)
+
+    def take_from_superseded(self, heir: Job, job: Job) -> None:
+        """Give `heir` the compensations of the superseded workflows below `job`, before those are cancelled.
+
+        Otherwise the compensations would undo the work of the workflows that have replaced them.
+        """
+        for child in self._families.children.get(job.id, ()):
+            if not child.is_superseded:
+                continue
+            for rows in self.pending.pop(child.id, {}).values():
+                for row in rows:
+                    self._jobs.sensitivity.pass_on(child, row)
+                    self.register(heir, row.id, row)
+            self.take_from_superseded(heir, child)
 
     def begin(self, job: Job, outcome: str) -> None:
         """Put a run into the compensating phase, after which it ends with the phase `outcome`."""
