@@ -1,4 +1,4 @@
-"""`dida retry`: continue one failed run, or all that match a filter."""
+"""`dida retry`: continue or redo one run, or all that match a filter."""
 
 from __future__ import annotations
 
@@ -41,18 +41,26 @@ if TYPE_CHECKING:
 @click.option(
     "--continue", "continue_", is_flag=True, help="resume a flow at its failed call even if it has cleaned up"
 )
-@click.option("--redo", multiple=True, metavar="TASK", help="also repeat a flow's calls of this task; repeatable")
+@click.option(
+    "--redo",
+    multiple=True,
+    metavar="TASK",
+    help="also repeat a flow's calls of this task, in RUN or in the open and failed flows that match; repeatable",
+)
 @click.option(
     "--signals",
     type=click.Choice(["keep", "drop"]),
     help="with --redo: keep or drop the signals that have arrived since",
+)
+@click.option(
+    "--waits", type=click.Choice(["keep"]), help="with --redo: let the time count that has passed in later waits"
 )
 @click.option("--failed", is_flag=True, help="retry all failed runs that match the filters, oldest first")
 @click.option(
     "--dry-run", is_flag=True, help="only list the runs that would be retried, or the calls that would be redone"
 )
 @with_filters
-@click.option("--limit", type=click.IntRange(1), help="with --failed: only the newest N runs")
+@click.option("--limit", type=click.IntRange(1), help="without RUN: only the newest N runs")
 @with_waiting
 @asks
 def retry(
@@ -61,6 +69,7 @@ def retry(
     continue_: bool,
     redo: tuple[str, ...],
     signals: str | None,
+    waits: str | None,
     failed: bool,
     dry_run: bool,
     limit: int | None,
@@ -71,36 +80,107 @@ def retry(
     **filters: Any,
 ) -> None:
     """Continue a failed run at its failed step (verb: retry)."""
-    if failed == (run is not None):
-        raise click.UsageError("expected either RUN or --failed")
+    given = {name for name, value in filters.items() if value or value is False}
+    if (run and failed) or not (run or failed or (redo and given)):
+        raise click.UsageError("expected either RUN or --failed, or --redo with a filter")
     if fresh and continue_:
         raise click.UsageError("--fresh and --continue are mutually exclusive")
-    if signals and not redo:
-        raise click.UsageError("--signals needs --redo")
+    if (signals or waits) and not redo:
+        raise click.UsageError(f"{'--signals' if signals else '--waits'} needs --redo")
     if dry_run and not (failed or redo):
         raise click.UsageError("--dry-run needs --failed or --redo")
-    if not failed and (limit or any(filters.values()) or filters["expected"] is not None):
-        raise click.UsageError("the filters need --failed")
-    if filters["phase"] not in (None, "failed", "cancelled", "parked"):
-        advice = "redo an open flow by its id" if redo else "change --phase"
+    if run and (limit or given - ({"version"} if redo else set())):
+        raise click.UsageError("the filters need --failed or --redo, without RUN")
+    if failed and filters["phase"] not in (None, "failed", "cancelled", "parked"):
+        advice = "leave out --failed" if redo else "change --phase"
         raise click.UsageError(f"only failed, cancelled and parked runs can be retried in bulk: {advice}")
+
+    options: dict[str, Any] = {"fresh": fresh, "continue_": continue_}
+    if redo:
+        options |= {"redo": redo, "signals": signals, "waits": waits, "version": filters["version"]}
     with system(url) as connected:
         d = connected.options(wait_parked=False)
-        options: dict[str, Any] = {"fresh": fresh, "continue_": continue_, "redo": redo, "signals": signals}
-        if run is not None and dry_run:
-            _emit_plans(form, [d.find(run_named(d, run)).check_retry(**options)])
-            return
         if run is not None:
-            follow(d.find(run_named(d, run)).retry(**options), detach, timeout, form)
+            _retry_one(d.find(run_named(d, run)), options, dry_run, detach, timeout, form)
             return
-        filters |= {"phase": filters["phase"] or "failed", "expected": bool(filters["expected"])}
-        found = _matching(d, filters, limit)
+
+        if failed:
+            filters["phase"] = filters["phase"] or "failed"
+        filters["expected"] = bool(filters["expected"])
+        found = _matching_workflows(d, filters)[:limit] if redo else _matching(d, filters, limit)
         if not dry_run:
-            _retry_all([d.find(each.run) for each in reversed(found)], options, detach, timeout, form)
+            _retry_all(d, found[::-1], options, detach, timeout, form)
         elif redo:
             _emit_plans(form, [plan for _, plan in _accepted(d, found, options)])
         else:
             emit_runs(form, {"runs": [each for each, _ in _accepted(d, found, options)]})
+
+
+def _retry_one(
+    run: Run, options: dict[str, Any], dry_run: bool, detach: bool, timeout: float | None, form: str
+) -> None:
+    if dry_run:
+        _emit_plans(form, [run.check_retry(**options)])
+    elif _is_already_redone(run, options):
+        warn(f"run {run.id} is unchanged, because other versions have executed all those calls", "")
+    else:
+        follow(run.retry(**options), detach, timeout, form)
+
+
+def _is_already_redone(run: Run, options: dict[str, Any]) -> bool:
+    """Return True if `--version` leaves no call to redo. Raises BadRequest if the redo would be refused."""
+    plan = run.check_retry(**options) if options.get("version") else None
+    return plan is not None and not plan.redone_total
+
+
+def _matching_workflows(d: Client, filters: dict[str, Any]) -> list[RunInfo]:
+    """Return the open and failed outermost workflows that match, or that have a call which does, newest first.
+
+    Cancelled ones count only if the filters ask for that phase.
+    """
+    from dida.client.results import RunInfo
+
+    @cache
+    def outermost(id: str) -> RunInfo | None:
+        try:
+            status = d.find(id).status()
+        except NoSuchRun:
+            return None
+        return outermost(status["parent"]) if "parent" in status else RunInfo(status)
+
+    phase, state = filters["phase"], filters["state"]
+    choices = [{}] if phase or state else [{"state": "going on"}, {"phase": "failed"}]
+    matches = [run for choice in choices for run in all_pages(d, selection(**filters | choice))]
+    listed = {run.run: run for run in matches}
+    found, archived = {}, []
+    for match in matches:
+        run = match if "parent" not in match else listed.get(match["parent"])
+        if run is None or "parent" in run:
+            run = outermost(match["parent"])
+        if run is None or not run.get("flow") or run.phase == "done":
+            continue
+        if not _has_wanted_phase(run, phase, state):
+            continue
+        if run.archived:
+            archived.append(run.run)
+        else:
+            found[run.run] = run
+    _warn_of_archived(archived)
+    return sorted(found.values(), key=lambda run: run.start, reverse=True)
+
+
+def _has_wanted_phase(workflow: RunInfo, phase: str | None, state: str | None) -> bool:
+    """Return True if a redo is meant for a workflow that is not done. Only one of its calls may match the filters."""
+    if phase in ("failed", "cancelled"):
+        return workflow.phase == phase
+    if state == "failed":
+        return workflow.phase == "failed"
+    return workflow.phase != "cancelled"
+
+
+def _warn_of_archived(runs: list[str]) -> None:
+    if runs:
+        warn(f"archived runs, such as {runs[0]}, are too old to retry and are left out: start them again")
 
 
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
@@ -124,8 +204,7 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
         return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
 
     found = list(islice(filter(can_be_retried, all_pages(d, selection(**filters))), limit))
-    if archived:
-        warn(f"archived runs, such as {archived[0]}, are too old to retry and are left out: start them again")
+    _warn_of_archived(archived)
     retried_with_flow = {id for run in found for id in run.get("failed_compensations", ())}
     return [run for run in found if run.run not in retried_with_flow]
 
@@ -147,7 +226,11 @@ def _emit_plans(form: str, found: list[RedoInfo | None]) -> None:
 
 def _plan_lines(plan: RedoInfo) -> Iterator[str]:
     yield plan.run
-    parts = ("redone", plan.redone, plan.redone_total), ("again if its input changes", plan.later, plan.later_total)
+    parts = (
+        ("redone", plan.redone, plan.redone_total),
+        ("again if its input changes", plan.later, plan.later_total),
+        ("may run at once, since its wait is not repeated", plan.at_once, plan.at_once_total),
+    )
     for fate, calls, total in parts:
         yield from (f"  {call['run']}  {escape_controls(call['operator'])}: {fate}" for call in calls)
         if total > len(calls):
@@ -156,23 +239,34 @@ def _plan_lines(plan: RedoInfo) -> Iterator[str]:
         yield f"  signals to drop: {plan.dropped_signals:,}"
 
 
-def _retry_all(runs: list[Run], options: dict[str, Any], detach: bool, timeout: float | None, form: str) -> None:
+def _retry_all(
+    d: Client, runs: list[RunInfo], options: dict[str, Any], detach: bool, timeout: float | None, form: str
+) -> None:
+    """Retry or redo runs, and go on after a refusal. Wait for all but the redone workflows that were open."""
     from dida.console.reasons import exception_first
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
 
     started: list[Run] = []
+    awaited: list[Run] = []
     results: dict[str, dict[str, str]] = {}
     reason_parts = {}
     try:
-        for run in runs:
+        for info in runs:
+            run, is_open = d.find(info.run), "redo" in options and info.state == "going on"
             try:
+                if _is_already_redone(run, options):
+                    continue
                 started.append(run.retry(**options))
-                results[run.id] = {"state": "going on", "phase": "queued"}
             except (BadRequest, NoSuchRun) as problem:
-                results[run.id] = {"state": "failed", "phase": "failed", "reason": problem.words[-1]}
+                state, phase = (info.state, info.phase) if is_open else ("failed", "failed")
+                results[run.id] = {"state": state, "phase": phase, "reason": problem.words[-1]}
+                continue
+            results[run.id] = {"state": "going on", "phase": "running" if is_open else "queued"}
+            if not is_open:
+                awaited.append(run)
         ends = monotonic() + (timeout or 0)
-        for run in () if detach else started:
+        for run in () if detach else awaited:
             shown = wait_for(run, timeout and round(max(0.0, ends - monotonic()), 1)).shown
             results[run.id] = {name: shown[name] for name in ("state", "phase", "output", "reason") if name in shown}
             reason_parts[run.id] = shown.get("reason_parts")
@@ -184,5 +278,7 @@ def _retry_all(runs: list[Run], options: dict[str, Any], detach: bool, timeout: 
         for row in failures:
             warn(f"{row['run']}: {exception_first(row['reason'], reason_parts.get(row['run']))}")
         warn(f"retried {len(started)} of {counted(len(runs), 'run')}, {len(failures) or 'none'} failed", "")
+    if skipped := len(runs) - len(rows):
+        warn(f"skipped {counted(skipped, 'run')}, whose calls other versions have executed", "")
     if failures:
         sys.exit(FAILED)

@@ -310,7 +310,7 @@ def test_a_result_that_a_redo_reuses_keeps_its_shape(dida_client):
         await flow.sleep(60)
         return str(moment.tzinfo)
 
-    assert reuses.enqueue().retry(redo="zone_of").value() == "Europe/Berlin"
+    assert reuses.enqueue().retry(redo="zone_of", waits="keep").value() == "Europe/Berlin"
 
 
 # --- runs from before format 8 ---

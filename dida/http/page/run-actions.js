@@ -98,18 +98,20 @@ export async function redoRuns(chosen) {
   const tasks = h("input", { required: true });
   const choices = { "": "Refuse if there are any", drop: "Drop them, and wait for new ones", keep: "Keep them, although they were meant for the old result" };
   const signals = h("select", {}, Object.entries(choices).map(([value, text]) => h("option", { value }, text)));
+  const waits = h("input", { type: "checkbox" });
   const fields = [
     h("label", {}, "Tasks to redo, separated by spaces", tasks),
     h("label", {}, "Signals that have arrived since", signals),
+    h("label", { className: "inline" }, waits, "Count the time that has passed in later sleeps and timeouts"),
   ];
   const consequence = (number) => `This makes ${plural(number, "flow")} call these tasks again, on the current code. What they have already done is not undone.`;
   const runs = await confirmSelection(chosen, "Redo calls", "Check", consequence, fields);
   if (!runs.length) return "";
 
-  const body = { redo: tasks.value.split(/[\s,]+/).filter(Boolean), signals: signals.value || null };
+  const body = { redo: tasks.value.split(/[\s,]+/).filter(Boolean), signals: signals.value || null, waits: waits.checked ? "keep" : null };
   if (!body.redo.length) throw new Error("Name a task to redo.");
   const refused = await applyToAll(runs, "retry", { ...body, dry_run: true });
-  for (const each of refused) each.message = each.message.replace(/: add --signals drop.*/s, ": choose whether to drop or keep them");
+  for (const each of refused) each.message = each.message.replace(/: add --signals drop.*/s, ": choose whether to drop or keep them").replace(/: add --waits keep.*/s, ": choose to count that time");
   const accepted = runs.filter((run) => !refused.some((each) => each.run === run));
   if (!accepted.length) throw new Error(refused[0].message);
   const plan = await post(path`v1/runs/${accepted[0].run}/retry`, { ...body, dry_run: true });
@@ -117,6 +119,7 @@ export async function redoRuns(chosen) {
     accepted.length > 1 && h("p", {}, "For example, in the first of them:"),
     h("p", {}, "Redone: ", h("bdi", {}, callsIn(plan.redone, plan.redone_total))),
     plan.later_total > 0 && h("p", {}, "Again if their input changes: ", h("bdi", {}, callsIn(plan.later, plan.later_total))),
+    plan.at_once_total > 0 && h("p", {}, "These may run at once, without their wait: ", h("bdi", {}, callsIn(plan.at_once, plan.at_once_total))),
     plan.dropped_signals > 0 && h("p", {}, `${plural(plan.dropped_signals, "signal")} will be dropped.`),
     refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone, for example: `, h("bdi", {}, refused[0].message)),
   ];

@@ -60,7 +60,8 @@ async def approved(flow: dida.Flow, pause: float = 0) -> list:
     await flow.signal("start")
     cents = await flow.options(undo=refund).call(total)
     flow.on_failure(note, "release")
-    await flow.sleep(pause)
+    if pause:
+        await flow.sleep(pause)
     word = await flow.signal("approve", str)
     if word == "no":
         raise ValueError("declined")
@@ -155,27 +156,35 @@ def test_a_compensation_stays_registered_once_after_a_redo_that_did_not_reach_it
     assert CALLS == {"total": 3, "release": 1}
 
 
-def test_a_redo_is_refused_once_a_later_call_has_been_compensated():
+def test_a_redo_parks_rather_than_cut_off_a_compensated_call():
     @dida.flow
     async def races(flow: dida.Flow) -> None:
-        await flow.call(total)
+        if await flow.call(total) > 0:
+            await flow.call(book, 0)
         await flow.first(flow.call(note, "wins"), flow.options(undo=note).call(note, "loses"))
         await flow.signal("never")
 
     run = races.enqueue()
     assert CALLS["loses"] == 2  # the call, and its compensation
-    with pytest.raises(BadRequest, match="was compensated after the first call to redo"):
+    assert run.retry(redo="total").status().phase == "waiting"
+    BUGS.clear()
+    status = run.retry(redo="total").status()
+    assert status.phase == "parked"
+    assert "a later call was compensated" in status.waiting_for
+    assert CALLS == {"total": 3, "wins": 1, "loses": 2}
+
+
+def test_a_sleep_goes_on_but_only_on_request(d):
+    run = started(pause=100)
+    d.advance(90)
+    with pytest.raises(BadRequest, match=r"has begun a sleep or a timeout .*: add --waits keep"):
         run.retry(redo="total")
     assert CALLS["total"] == 1
 
-
-def test_a_sleep_starts_anew(d):
-    run = started(pause=100)
-    d.advance(90)
-    run.retry(redo="total").signal("approve", "yes")
-    d.advance(90)
+    run.retry(redo="total", waits="keep").signal("approve", "yes")
+    d.advance(9)
     assert run.status().phase == "waiting"
-    d.advance(11)
+    d.advance(2)
     assert run.status().phase == "done"
 
 
@@ -186,7 +195,7 @@ def test_an_approval_counts_for_a_new_sum_only_on_request():
     with pytest.raises(BadRequest, match=r"has received approve since .* --signals drop"):
         run.retry(redo="total")
 
-    run.retry(redo="total", signals="keep")
+    run.retry(redo="total", signals="keep", waits="keep")
     with pytest.raises(BadRequest, match="has received approve since"):
         run.retry(redo="total")
     assert run.value() == [30, "old"]
@@ -204,8 +213,8 @@ def test_a_dropped_approval_is_awaited_again_and_its_key_stays_used(is_read):
     run = approved_then_booked.enqueue() if is_read else started(pause=100)
     run.signal("approve", "old", key="first")
     BUGS.clear()
-    assert run.check_retry(redo="total", signals="drop").dropped_signals == 1
-    run.retry(redo="total", signals="drop")
+    assert run.check_retry(redo="total", signals="drop", waits="keep").dropped_signals == 1
+    run.retry(redo="total", signals="drop", waits="keep")
     run.signal("approve", "old", key="first")
     run.signal("approve", "new")
     assert run.value() == [30, "new"]
@@ -231,7 +240,7 @@ def test_signals_from_before_the_redone_call_are_not_dropped(d, count, are_read)
     d.advance(200 if are_read else 30)
     run.signal("approve", "old")
     BUGS.clear()
-    run.retry(redo="total", signals="drop").signal("approve", "new")
+    run.retry(redo="total", signals="drop", waits="keep").signal("approve", "new")
     assert run.value() == [30, list(range(count)), "new"]
 
 
@@ -262,17 +271,14 @@ def test_an_open_child_with_the_same_input_goes_on(d):
     assert run.value() == [30, "yes"]
 
 
-def test_an_open_child_with_the_wrong_input_is_parked_and_not_cancelled(d):
+def test_an_open_child_with_the_wrong_input_is_cancelled(d):
     run = asks_a_child.enqueue(True)
     BUGS.clear()
     run.retry(redo="total")
     new, old = children_of(d, run, "ask")
-    old.signal("approve", "for the wrong sum")
-    assert (old.status().phase, run.status().state) == ("parked", "going on")
-    with pytest.raises(dida.errors.TimedOut):
-        d.options(wait_parked=False).find(run.id).outcome(1)
+    assert old.status().phase == "cancelled"
     new.signal("approve", "yes")
-    assert (run.value(), old.status().phase) == ([30, "yes"], "cancelled")
+    assert run.value() == [30, "yes"]
 
 
 def test_an_approval_inside_a_successful_child_is_dropped_only_with_that_child(d):
@@ -363,6 +369,8 @@ def test_a_child_that_has_cleaned_up_is_not_resumed_unasked():
     @dida.flow
     async def parent(flow: dida.Flow) -> int:
         cents = await flow.call(total)
+        if cents > 0:
+            await flow.call(note, "another path")
         with suppress(dida.StepFailed):
             await flow.call(tidy)
         return await flow.call(book, cents)
@@ -370,9 +378,9 @@ def test_a_child_that_has_cleaned_up_is_not_resumed_unasked():
     BUGS.add("ship")
     run = parent.enqueue()
     BUGS.clear()
-    with pytest.raises(BadRequest, match="tidy called note after its failure"):
-        run.retry(redo="total")
-    assert run.retry(fresh=True, redo="total").value() == 30
+    assert "tidy has failed, and has compensated or cleaned up" in run.retry(redo="total").status().waiting_for
+    assert CALLS["reserve"] == 1
+    assert run.retry(fresh=True).value() == 30
     assert CALLS["reserve"] == 2
 
 
@@ -401,6 +409,7 @@ def test_what_cannot_be_redone_is_refused_and_unchanged(d):
     assert "not a workflow" in refusal(d.options(durable=False).submit(book, -1))
     assert "no call of totl" in refusal(invoice.enqueue(), redo=["total", "totl"])
     assert "only with redo" in refusal(invoice.enqueue(), redo=(), signals="keep")
+    assert "only with redo" in refusal(invoice.enqueue(), redo=(), waits="keep")
     assert "choose from" in refusal(invoice.enqueue(), signals="maybe")
 
     (compensated := started()).signal("approve", "no")
@@ -409,16 +418,21 @@ def test_what_cannot_be_redone_is_refused_and_unchanged(d):
     parent = asks_a_child.enqueue(True)
     assert "redo that" in refusal(children_of(d, parent, "ask")[0])
 
+    @dida.task(retries=1, backoff=60)
+    def flaky() -> None:
+        raise ValueError("try later")
+
     @dida.flow
     async def busy(flow: dida.Flow) -> None:
-        await flow.options(delay=60).call(book, await flow.call(total))
+        await flow.call(total)
+        await flow.call(flaky)
 
-    assert "is queued" in refusal(busy.enqueue())
+    assert "is waiting: redo run" in refusal(busy.enqueue())
 
 
 def test_it_is_refused_until_the_format_is_in_use(d):
     run = invoice.enqueue()
-    with accepted(d, is_old=True), pytest.raises(BadRequest, match="format 8"):
+    with accepted(d, is_old=True), pytest.raises(BadRequest, match="format 9"):
         run.retry(redo="total")
 
 

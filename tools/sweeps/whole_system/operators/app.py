@@ -148,3 +148,31 @@ async def fails_once(ctx: dida.AsyncContext, name: str) -> str:
     if is_first and int(name[-1]) % 2:
         raise ValueError(name)
     return name
+
+
+@dida.task(loop="twisted", atomic=True)
+async def append(ctx: dida.AsyncContext, key: str, value: str) -> None:
+    await ctx.state.update(key, list[str], lambda values: [*values, value], default=[])
+
+
+@dida.task(loop="twisted", atomic=True)
+async def take_back(ctx: dida.AsyncContext, key: str, value: str) -> None:
+    await ctx.state.update(key, list[str], lambda values: [*values, f"not {value}"], default=[])
+
+
+@dida.flow
+async def reserves(flow: dida.Flow, price: str) -> None:
+    await flow.options(undo=take_back).call(append, "reservations", price)
+    await flow.sleep("1h")
+
+
+@dida.flow
+async def quotes(flow: dida.Flow) -> str:
+    """Makes calls that depend on the price and calls that do not, and then waits beside a child that has the price."""
+    price = await flow.call(look, "price")
+    await flow.call(append, "quotes", "first")
+    await flow.gather(flow.call(append, "quotes", price), flow.sleep(0.5))
+    await flow.call(append, "quotes", f"last at {flow.now()} {flow.uuid()}")
+    flow.publish("price", price)
+    await flow.first(flow.call(reserves, price), flow.signal("end"))
+    return price

@@ -22,7 +22,6 @@ WITHOUT_USER = {
     "cancel-runs": "only the blocking client sends it; tests/scheduler/core/test_repetitions.py repeats it",
     "revoke": "only Celery sends it; tests/scheduler/core/test_repetitions.py repeats it",
     "put-result": "only Celery sends it, and the simulator's --tasks checks its results",
-    "redo": "the simulator's --redos checks it across failovers",
     "run-past-times": "tests/scheduler/ledger/test_past_times.py repeats it",
     "broadcast": "only Celery's remote control sends it, which promises no delivery",
     "replies": "it only collects the replies to a broadcast",

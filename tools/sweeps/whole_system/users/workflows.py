@@ -7,6 +7,7 @@ from functools import partial
 from itertools import count
 
 from dida.client.awaited import Client, Run
+from dida.errors import BadRequest
 from tools.sweeps.whole_system.trial import PASSING, Trial, is_in_doubt
 from tools.sweeps.whole_system.users.registry import user
 
@@ -114,3 +115,44 @@ async def cancels(trial: Trial, d: Client) -> None:
         if has_ended or await trial.insist(partial(run.published, "cancelled")):
             await run.outcome(None)
             trial.check(("marked", name) in trial.notes, "a cancelled workflow cleans up", name)
+
+
+@user("redo")
+async def redoes(trial: Trial, d: Client) -> None:
+    """A redo repeats only the calls whose input changes, and a child compensates before its successor starts."""
+    prices = ["price 0"]
+    await trial.insist(partial(d.state.set, "price", prices[-1]))
+    run = await start(trial, d, "quotes", "quotes")
+    while True:
+        while await trial.insist(partial(run.published, "price")) != prices[-1]:
+            await trial.sleep(0.5)
+        if not await trial.going_on():
+            break
+        prices.append(f"price {len(prices)}")
+        await trial.insist(partial(d.state.set, "price", prices[-1]))
+        await _redo_until_accepted(trial, run)
+
+    await trial.settle()
+    await trial.insist(partial(run.signal, "end", key="end"))
+    trial.check(await run.value() == prices[-1], "a redone workflow has the new result", prices)
+    quotes = await trial.insist(partial(d.state.get, "quotes", list[str]))
+    others = [each.partition(" ")[0] for each in quotes if each not in prices]
+    is_exact = others == ["first", "last"] and [each for each in quotes if each in prices] == prices
+    trial.check(is_exact, "a redo repeats only the calls whose input changes", quotes)
+
+    reservations = await trial.insist(partial(d.state.get, "reservations", list[str], default=[]))
+    made, taken_back = reservations[::2], reservations[1::2]
+    is_in_turn = taken_back == [f"not {each}" for each in made[: len(taken_back)]] and len(set(made)) == len(made)
+    trial.check(is_in_turn, "a child compensates before its successor starts", reservations)
+
+
+async def _redo_until_accepted(trial: Trial, run: Run) -> None:
+    """Redo `look`. A request in doubt is repeated, which is harmless, because the result is then unchanged."""
+    while True:
+        try:
+            await trial.insist(partial(run.retry, redo="look", waits="keep"))
+            return
+        except BadRequest as refusal:
+            if "once it only waits" not in str(refusal):
+                raise
+            await trial.sleep(0.5)
