@@ -272,7 +272,8 @@ def _retry_all(
             reason_parts[run.id] = shown.get("reason_parts")
     finally:  # an interrupted command still reports what it has done
         rows = [{"run": id, **result} for id, result in results.items()]
-        lines = [f"{row['run']}  {row['phase']}" for row in rows]
+        accepted = {run.id for run in started}
+        lines = [f"{id}  {result['phase'] if id in accepted else 'refused'}" for id, result in results.items()]
         emit(form, {"runs": rows}, lambda page: lines, [run.id for run in started], "runs")
         failures = [row for row in rows if "reason" in row]
         for row in failures:

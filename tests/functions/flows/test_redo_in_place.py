@@ -371,7 +371,7 @@ def test_signals_need_a_decision_if_a_later_child_is_no_longer_kept(d):
     run = invoice.enqueue()
     child_of(d, run, "review").signal("approve", "for -30")
     d.advance("8d")
-    with pytest.raises(BadRequest, match="no longer kept.* add --signals"):
+    with pytest.raises(BadRequest, match=r"no longer kept.* add --signals"):
         redo(run)
     with pytest.raises(BadRequest, match="add --redo review"):
         redo(run, signals="drop")

@@ -31,9 +31,10 @@ DECIDED_BY_ORDER = {"uuid", "signal", "request"}
 class Checker:
     """Plays a case, and finds its violations. `counts` says which checks have applied."""
 
-    def __init__(self, case: Case) -> None:
+    def __init__(self, case: Case, start: float = 0.0) -> None:
         self._case, self._kinds = case, case.program.kinds()
-        self._played = play(case)
+        self._start = start
+        self._played = play(case, start=start)
         self._world = self._played.world
         self._is_redone = any(self._played.redos)
         self._has_changed = self._is_redone and (case.has_bug or "drop" in self._played.accepted)
@@ -49,7 +50,10 @@ class Checker:
             yield from self._check_end()
             yield from self._check_signals()
             yield from self._check_outputs()
-            yield from self._check_against_twin()
+            if list(self._check_against_twin()):
+                # Times are rounded to seconds, and a redo takes a few milliseconds. A real difference also shows if
+                # everything happens half a second later.
+                yield from Checker(self._case, start=0.5)._check_against_twin()
         yield from self._check_calls()
         yield from self._check_compensations()
 
@@ -61,7 +65,8 @@ class Checker:
         played = self._played
         if played.phase not in ENDED or played.left_open:
             yield "does not end", (played.phase, played.reason, played.left_open)
-        if played.phase == FAILED and "ValueError" not in played.reason:
+        is_too_late = played.has_lost_runs and "no longer kept" in played.reason
+        if played.phase == FAILED and "ValueError" not in played.reason and not is_too_late:
             yield "fails by itself", played.reason
 
     def _check_signals(self) -> Iterator[Violation]:
@@ -149,7 +154,7 @@ class Checker:
         played = self._played
         if "drop" in played.accepted or not (self._is_redone or played.accepted & {"leader", "upgrade"}):
             return
-        twin = play(self._case, played.redos)
+        twin = play(self._case, played.redos, self._start)
         if self._has_changed:
             yield from self._check_against_fixed_code(twin)
             return

@@ -31,6 +31,8 @@ class Played:
     """The kinds of the commands that were accepted. `drop` stands for a redo that has dropped signals."""
     redos: list[str] = Factory(list)
     """For each redo, the phase in which it found the workflow, or an empty string if it was refused."""
+    has_lost_runs: bool = False
+    """True if the worker was away for so long that a failed call's run may be gone before its workflow has failed."""
     phase: str = ""
     reason: str = ""
     result: str | None = None
@@ -42,13 +44,14 @@ class Played:
     """The stored replies of the outermost workflow, by the value of their request."""
 
 
-def play(case: Case, redos: Sequence[str] | None = None) -> Played:
-    """Play a case.
+def play(case: Case, redos: Sequence[str] | None = None, start: float = 0.0) -> Played:
+    """Play a case, which begins after `start` seconds.
 
     With the `redos` of an earlier play, this is its *twin*. It lacks what must not matter: new leaders and upgrades,
     and also the bug and the redos if one was accepted.
     """
     with local_client() as d:
+        d.advance(start)
         player = _Player(d, case, redos)
         player.act()
         player.let_end()
@@ -149,6 +152,7 @@ class _Player:
         self._d.advance(seconds)
 
     def _week(self, _: None) -> None:
+        self._played.has_lost_runs |= self._workers.are_away
         for _day in range(8):
             if self._phase not in ENDED:  # or else it would be deleted
                 self._d.advance(DAY)
@@ -216,3 +220,5 @@ class _Player:
             self._run.retry(**options)
         elif phase in ENDED:
             self._attempt("retry", self._run.retry)
+        else:
+            self._scheduler.close()  # the next replay sees the repaired delays too

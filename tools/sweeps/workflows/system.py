@@ -30,7 +30,7 @@ class Workers:
 
     def stop_the_clock(self) -> None:
         """Let time pass only by `advance`, and not while the client waits for a run."""
-        self._scheduler.wait = lambda *_: None  # type: ignore[method-assign, assignment]
+        self._scheduler.wait = lambda *_: None  # type: ignore[method-assign]
 
     def leave(self, is_noticed: bool = False) -> None:
         """Let the worker take no turns. If that `is_noticed`, the leader has no worker at all, for steps either."""
@@ -62,3 +62,4 @@ class Workers:
         self.are_away = are_away
         turns = self._scheduler._turns = _Turns(self._scheduler._turns)
         turns.is_away = are_away
+        self._scheduler.crashes = lambda turn: are_away  # so that no turn travels with a step either

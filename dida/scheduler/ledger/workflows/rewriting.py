@@ -111,6 +111,11 @@ def end_revision(history: History, events: int, commands: int, now: float, is_ca
     if is_cut:
         revision.note_change(events)
     removed = [replace(marker, cause="cut") for _, marker in history.calls(commands)]
+    if later:  # the new path may also come to the amended calls, even after a wait
+        amended = list(history.kept.amended.values())
+        for marker in amended:
+            history.kept.discard(marker)
+        removed[:0] = (replace(marker, cause="cut") for marker in amended)
     removed += [marker_of(each, None) for each in later if each.kind == "owe" and each.run]
     kept = _restarted(history.commands[:commands], {each.target for each in later if has_ended(each)}, now)
     entries = _entries(history, kept, [*seen, *unseen], removed)
