@@ -138,7 +138,7 @@ def test_damaged_results_are_refused_in_one_line(project, text):
 
 def test_the_sweeps_come_first_and_no_other_stage_repeats_the_enumerations():
     commands = {each.name: each.command for each in stages_of("0.7.0")}
-    assert list(commands)[:3] == ["seeds", "whole-system", "enumerations"]
+    assert list(commands)[:4] == ["seeds", "whole-system", "workflows", "enumerations"]
     assert commands["test-release"] == commands["enumerations"].replace("TESTS=", "TESTS=--ignore=")
 
 

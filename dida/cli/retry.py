@@ -129,8 +129,17 @@ def _retry_one(
 
 def _is_already_redone(run: Run, options: dict[str, Any]) -> bool:
     """Return True if `--version` leaves no call to redo. Raises BadRequest if the redo would be refused."""
-    plan = run.check_retry(**options) if options.get("version") else None
-    return plan is not None and not plan.redone_total
+    plan = run.check_retry(**options) if "redo" in options else None
+    if plan is None:
+        return False
+    _warn_of_children(plan)
+    return not plan.redone_total
+
+
+def _warn_of_children(plan: RedoInfo) -> None:
+    if names := dict.fromkeys(call["operator"] for call in plan.inside):
+        advice = " ".join(f"--redo {name}" for name in names)
+        warn(f"run {plan.run} has such a call inside a successful child workflow too: to redo that, add {advice}")
 
 
 def _matching_workflows(d: Client, filters: dict[str, Any]) -> list[RunInfo]:
@@ -222,10 +231,12 @@ def _emit_plans(form: str, found: list[RedoInfo | None]) -> None:
     plans = [plan for plan in found if plan is not None]
     lines = [line for plan in plans for line in _plan_lines(plan)]
     emit(form, {"runs": plans}, lambda page: lines, [plan.run for plan in plans], "runs")
+    for plan in plans:
+        _warn_of_children(plan)
 
 
 def _plan_lines(plan: RedoInfo) -> Iterator[str]:
-    yield plan.run
+    yield plan.run if plan.redone_total else f"{plan.run}  unchanged"
     parts = (
         ("redone", plan.redone, plan.redone_total),
         ("again if its input changes", plan.later, plan.later_total),
@@ -279,6 +290,8 @@ def _retry_all(
         for row in failures:
             warn(f"{row['run']}: {exception_first(row['reason'], reason_parts.get(row['run']))}")
         warn(f"retried {len(started)} of {counted(len(runs), 'run')}, {len(failures) or 'none'} failed", "")
+    if len(started) > len(awaited):
+        warn("open workflows are replayed meanwhile: dida runs --phase parked lists any that cannot go on", "")
     if skipped := len(runs) - len(rows):
         warn(f"skipped {counted(skipped, 'run')}, whose calls other versions have executed", "")
     if failures:

@@ -325,6 +325,8 @@ class RedoInfo(_Fields):
     at_once: list[dict[str, str]]
     """The calls that came after a sleep or a timeout. If they run again, they do not wait for it."""
     at_once_total: int
+    inside: list[dict[str, str]]
+    """The successful child workflows that have called one of the tasks. Name them too, or they keep their results."""
 
 
 class UpgradeInfo(_Fields):

@@ -35,12 +35,25 @@ def mail(folder: str) -> str:
 
 @dida.task
 def watchful(ctx: dida.Context, folder: str) -> str:
+    return until_cancelled(ctx, folder)
+
+def until_cancelled(ctx, folder):
     note(folder, "began")
     while not Path(folder, "fixed").exists():
         if ctx.cancelled:
             return "partial"
         time.sleep(0.02)
     return "whole"
+
+@dida.task(atomic=True)
+def atomic(ctx: dida.Context, folder: str) -> str:
+    result = until_cancelled(ctx, folder)
+    ctx.state.set(result, True)
+    return result
+
+@dida.task
+def once(ctx: dida.Context, folder: str) -> str:
+    return ctx.once("import", lambda: until_cancelled(ctx, folder))
 
 @dida.task
 async def coroutine(folder: str) -> str:
@@ -112,13 +125,14 @@ def test_a_thread_finishes_and_a_retry_does_not_repeat_it(d, tmp_path, task):
     assert (run.retry().value(60), notes(tmp_path)) == ("whole", ["began"])
 
 
-@pytest.mark.parametrize("task", ["watchful", "coroutine", "pooled"])
+@pytest.mark.parametrize("task", ["watchful", "atomic", "once", "coroutine", "pooled"])
 def test_a_call_that_stops_early_is_cancelled_and_a_retry_repeats_it(d, tmp_path, task):
     run = start(d, tmp_path, task)
     assert "no such address" in run.outcome(60).reason
     assert run.children().children[0]["phase"] == "cancelled"
     (tmp_path / "fixed").touch()
     assert (run.retry().value(60), notes(tmp_path)) == ("whole", ["began", "began"])
+    assert not d.state.get("partial", bool, default=False)
 
 
 def test_a_partial_result_is_undone(d, tmp_path):

@@ -101,7 +101,7 @@ def test_open_and_failed_workflows_are_redone_by_version_once(tmp_path):
 
             for run in (plain, failed, sleepy):
                 open_child(d, run, 30).signal("go")
-                assert run.value(60) == 30
+                assert d.find(run.id).value(60) == 30  # a handle keeps the outcome that it has seen
                 assert [each["name"] for each in run.children().children].count("total") == 2
             assert d.state.get("plain", list[str]) == ["index", "reserve -30", "release -30", "reserve 30"]
             assert cancelled.status().phase == "cancelled"

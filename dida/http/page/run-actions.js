@@ -120,6 +120,7 @@ export async function redoRuns(chosen) {
     h("p", {}, "Redone: ", h("bdi", {}, callsIn(plan.redone, plan.redone_total))),
     plan.later_total > 0 && h("p", {}, "Again if their input changes: ", h("bdi", {}, callsIn(plan.later, plan.later_total))),
     plan.at_once_total > 0 && h("p", {}, "These may run at once, without their wait: ", h("bdi", {}, callsIn(plan.at_once, plan.at_once_total))),
+    plan.inside.length > 0 && h("p", {}, "These child workflows have called it too, and keep their results unless you name them: ", h("bdi", {}, callsIn(plan.inside, plan.inside.length))),
     plan.dropped_signals > 0 && h("p", {}, `${plural(plan.dropped_signals, "signal")} will be dropped.`),
     refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone, for example: `, h("bdi", {}, refused[0].message)),
   ];

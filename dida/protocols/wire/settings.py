@@ -102,7 +102,7 @@ def build(kind: type[R], **settings: Any) -> R:
             raise BadRequest(str(problem)) from None
         fields = {field.name: field.type for field in msgspec.inspect.type_info(kind).fields}  # type: ignore[attr-defined]
         kinds = getattr(fields[name], "types", [fields[name]])  # it may be optional
-        if choices := [value for each in kinds for value in getattr(each, "values", ())]:
+        if choices := [value for each in kinds for value in getattr(each, "values", ()) if value]:
             why = f"choose from {', '.join(choices)}"
         elif why.endswith(f"<= {float(MAX_DELAY)}"):
             why = f"give at most {MAX_DELAY // 86_400:,} days"

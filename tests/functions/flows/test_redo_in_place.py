@@ -493,6 +493,89 @@ def test_a_call_that_has_not_begun_is_held_and_then_confirmed_or_withdrawn(d, de
     assert (run.value(), sorted(DONE), d.find(index).status().phase) == (None, ["book 30", "index"], "done")
 
 
+def test_a_held_call_gets_the_options_that_follow_from_the_new_result(d):
+    @dida.flow
+    async def closes(flow: dida.Flow) -> None:
+        days = await flow.call(total)
+        await flow.options(delay=f"{days}d", undo=undo if days > 3 else None).call(do, "delete")
+        raise ValueError("afterwards")
+
+    WORLD["total"] = 3
+    run = redo(closes.enqueue())
+    d.advance("29d")
+    assert DONE == []
+    assert (run.outcome().state, DONE) == ("failed", ["delete", "undo delete"])
+
+
+@dida.flow
+async def collect(flow: dida.Flow) -> None:
+    await flow.signal("paid")
+
+
+@pytest.mark.parametrize("is_key_known", [True, False])
+def test_a_call_does_not_wait_for_ever_for_the_key_of_a_held_child(d, is_key_known):
+    @dida.flow
+    async def account(flow: dida.Flow) -> None:
+        cents = await flow.call(total)
+        key = "ada" if is_key_known or cents > 0 else "nobody"
+        await flow.options(queue="accounts", queue_key=key).call(do, f"book {cents}")
+        await flow.options(queue="accounts", queue_key="ada").call(collect)
+
+    d.set_queue("accounts", per_key=1)
+    run = account.enqueue()
+    if is_key_known:
+        with pytest.raises(BadRequest, match="do would wait forever for key ada in queue accounts, which collect"):
+            redo(run)
+    else:
+        assert "would wait forever for key ada" in redo(run).outcome().reason
+
+
+def test_an_input_stays_hidden_while_its_call_waits_to_be_redone(d):
+    @dida.task(sensitive=True)
+    def refund(card: str) -> None: ...
+
+    @dida.flow
+    async def pays(flow: dida.Flow) -> None:
+        await flow.call(total)
+        await flow.options(undo=refund).call(do, "SECRET")
+        await flow.signal("close")
+
+    run = pays.enqueue()
+    d.pause_queue("totals")
+    run.retry(redo=["total", "do"])
+    assert "SECRET" not in str(run.children())
+
+
+@dida.flow
+async def quote(flow: dida.Flow) -> int:
+    return await flow.call(total)
+
+
+def test_the_plan_names_the_successful_children_that_keep_such_a_call():
+    @dida.flow
+    async def twice(flow: dida.Flow) -> None:
+        await flow.call(total)
+        await flow.call(quote)
+        await flow.signal("close")
+
+    run = twice.enqueue()
+    assert [call["operator"] for call in run.check_retry(redo="total").inside] == ["quote"]
+    assert run.check_retry(redo=["total", "quote"]).inside == []
+
+
+def test_one_of_several_names_is_enough_unless_another_is_unknown():
+    @dida.flow
+    async def nested(flow: dida.Flow) -> None:
+        await flow.call(quote)
+        await flow.signal("close")
+
+    run = nested.enqueue()
+    assert run.check_retry(redo=["total", "quote"]).redone_total == 1
+    for names in (["total"], ["totl", "quote"]):
+        with pytest.raises(BadRequest, match=f"has no call of {names[0]}"):
+            run.check_retry(redo=names)
+
+
 def test_a_redo_in_progress_needs_no_slot_of_its_queue(d):
     @dida.flow
     async def checks(flow: dida.Flow) -> None:

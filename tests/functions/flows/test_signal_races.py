@@ -167,6 +167,43 @@ def test_signals_do_not_postpone_another_deadline(d):
     assert run.value() == [1]
 
 
+@pytest.mark.parametrize(("value", "winner"), [(7, 7), ("invalid", None)])
+def test_a_late_signal_does_not_let_a_late_call_beat_the_timeout(d, value, winner):
+    @dida.task
+    def quote() -> str:
+        return "too late"
+
+    @dida.flow
+    async def three(flow: dida.Flow):
+        return await flow.first(flow.signal("abort", int), flow.sleep(60), flow.options(delay=100).call(quote))
+
+    run = three.enqueue()
+    with away(d):
+        d.advance(600)
+        run.signal("abort", value)
+        Workers(d.system.durable).change_leader()
+    assert run.value() == winner
+
+
+def test_a_late_signal_does_not_beat_a_later_deadline(d):
+    @dida.flow
+    async def nested(flow: dida.Flow):
+        async def inner():
+            return await flow.first(flow.signal("event", int), flow.sleep("1h"))
+
+        async def outer():
+            await flow.sleep("2h")
+            return "deadline"
+
+        return await flow.first(inner(), outer())
+
+    run = nested.enqueue()
+    with away(d):
+        d.advance("3h")
+        run.signal("event", 2)
+    assert run.value() == "deadline"
+
+
 def test_a_timeout_yields_only_to_its_own_signal(d):
     @dida.flow
     async def other(flow: dida.Flow) -> str:

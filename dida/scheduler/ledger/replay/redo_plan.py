@@ -33,6 +33,8 @@ class Member:
     forgotten: list[Marker] = Factory(list)
     skipped: list[Marker] = Factory(list)
     """The calls of the named tasks that another version of the code has executed."""
+    inside: list[Marker] = Factory(list)
+    """The successful child workflows that keep their results, although they have called one of the named tasks."""
     retried: list[int] = Factory(list)
     """The command numbers of the failed child workflows that continue, because the redo changes their histories."""
     dropped: set[str] = Factory(set)
@@ -81,19 +83,14 @@ class RedoPlanner:
         """Return the changes for a workflow and its descendants. Raises BadRequest or Unavailable."""
         self._check(job, request)
         root = self._find_calls(job, request)
-        named = {call.name for each in root.family() for call in (*each.forgotten, *each.skipped)}
-        for task in request.tasks:
-            if not any(task in name.split() for name in named):
-                raise BadRequest(
-                    f"run {job.id} has no call of {task} to redo: see dida show {job.id}."
-                    " For a call inside a successful child workflow, name that workflow"
-                )
+        self._check_names(root, request)
         if not root.has_changes_below:
             return root
 
         began = min(self._first_began(each) for each in root.family())
         self._plan_signals(root, began, request)
         self._plan_retries(root, request)
+        self._check_keys(root)
         if not (request.fresh and self._retries.would_start_over(job)):
             self._find_waits(root, began, is_retried=True)
         if root.first_wait is not None and not request.waits:
@@ -120,6 +117,39 @@ class RedoPlanner:
         elif (busy := self._busy_member(job)) is not None:
             state = "is being cancelled" if busy.cancelling else f"is {busy.phase}"
             raise BadRequest(f"{busy.operator} ({busy.id}) {state}: redo run {job.id} once it only waits, or has ended")
+
+    def _check_names(self, root: Member, request: Redo) -> None:
+        """Refuse a redo that matches no call, or that has a name which matches none and may be misspelled."""
+        calls = (call for each in root.family() for call in (*each.forgotten, *each.skipped))
+        matched = {name for call in calls for name in call.name.split()}
+        declared, id = self._jobs.environment.catalog.declared, root.job.id
+        for task in request.tasks:
+            if task not in matched and not (matched and declared.listed(task, self._jobs.code).is_complete):
+                raise BadRequest(
+                    f"run {id} has no call of {task} to redo: see dida show {id}. If the call is inside a"
+                    " successful child workflow, name that workflow. If it is yet to come, use dida upgrade"
+                )
+
+    def _check_keys(self, root: Member) -> None:
+        """Refuse a redo if a call that may run again needs a queue key of a child that is held until it has ended."""
+        members = list(root.family())
+        held = {
+            each.job: None
+            for member in members
+            for number, child in member.children.items()
+            if number >= member.first
+            for each in child.family()
+            if each.job.queue_key and each.job.began and each.job.phase not in ENDED
+        }
+        calls = (call for member in members for _, call in member.history.calls(member.first)) if held else ()
+        for job in filter(None, (self._jobs.get(call.id) for call in calls)):
+            if job.queue_key and job.phase in ENDED and (backlog := self._jobs.backlogs.get(job.queue)):
+                holders = backlog.holders(job, filter(held.__contains__, backlog.holding(job.queue_key)))
+                if holders and len(holders) >= backlog.settings.per_key:
+                    raise BadRequest(
+                        f"{job.operator} would wait forever for key {job.queue_key} in queue {job.queue}, which"
+                        f" {holders[0].operator} ({holders[0].id}) holds: redo run {root.job.id} once that has ended"
+                    )
 
     def _busy_member(self, job: Job) -> Job | None:
         """Return a run in a workflow's family that has begun some work and has not finished it, or None."""
@@ -153,7 +183,22 @@ class RedoPlanner:
                     member.earlier_children.append(found)
                 else:
                     member.children[number] = found
+            elif number is not None and self._has_such_call(call.id, request):
+                member.inside.append(call)
         return member
+
+    def _has_such_call(self, run: str, request: Redo) -> bool:
+        """Return True if an ended child workflow, or a descendant, has a call like those that are to be redone."""
+        history = self._jobs.history_of(run)
+        for _, call in history.calls() if history else ():
+            is_named = not set(request.tasks).isdisjoint(call.name.split())
+            if is_named and not request.version:
+                return True
+            if is_named and self._was_executed_by(request.version, self._jobs.get(call.id), None):
+                return True
+            if self._has_such_call(call.id, request):
+                return True
+        return False
 
     def _was_executed_by(self, version: str, call: Job | None, recorded: str | None) -> bool:
         """Return True if a version of the code may have had a part in a call's outcome.
@@ -348,6 +393,7 @@ def described(root: Member) -> RedoPlan:
         dropped_signals=sum(len(each.dropped) for each in members),
         at_once=_first_of(at_once),
         at_once_total=len(at_once),
+        inside=_first_of([call for each in members for call in each.inside]),
     )
 
 

@@ -102,6 +102,9 @@ class Revisions:
 
         if not history.commands[number].run and number not in revision.ended and self._is_at_hand(job, command):
             self._commands.supply(job, number, command)
+        if self._commands.has_other_options(job, number, command):
+            history.set_aside(number, is_reusable=False)
+            self._commands.vacate(job, number)
         holds.release(self._jobs, self._jobs.all.get(history.commands[number].run))
         is_owed_again = number in revision.slots or not history.commands[number].run
         if number in history.open and is_owed_again:

@@ -52,9 +52,8 @@ def difference(
         )
         if same:
             return ""
-    before = _describe_command(
-        recorded, HIDDEN if _is_call(recorded) and is_hidden(recorded.name, recorded.run) else recorded.value
-    )
+    hides_input = _is_call(recorded) and (not recorded.run or is_hidden(recorded.name, recorded.run))
+    before = _describe_command(recorded, HIDDEN if hides_input else recorded.value)
     if command is None:
         return f"the history has {before}, but the code now waits before that"
     value = command.value if command.kind == "raise" else digest(command.value)
