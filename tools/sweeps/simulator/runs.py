@@ -25,7 +25,7 @@ from dida import errors
 from dida.base.records import is_step_execution
 from dida.errors import DidaError, NoSuchRun, Unreachable
 from dida.protocols.wire import grammar
-from dida.protocols.wire.chains import Adopt, Ended, Execute, adoption, aged
+from dida.protocols.wire.chains import Adopt, Ended, Execute, Failed, adoption, aged
 from dida.protocols.wire.durable import Signal, Tree
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.history import DeleteRuns
@@ -154,6 +154,8 @@ class SimulatedRuns:
         self._withheld: dict[str, set[tuple[str, str]]] = {}
         self._unwanted: set[str] = set()
         """Plain runs that a client cancels. A scheduler that forgets this may wait for one until its deadline."""
+        self._answered_at: dict[tuple[object, ...], float] = {}
+        """When a worker last got an answer to its outcome of a step."""
         self._cancelled: dict[str, float] = {}
         """The time at which each run's cancellation was confirmed and fenced. A scheduler's restart clears it."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
@@ -451,9 +453,11 @@ class SimulatedRuns:
     ) -> None:
         """Send a worker's report to its scheduler, and repeat it until it is answered or the worker dies.
 
-        A scheduler that does not know the run first takes it over from the report.
+        A scheduler that does not know the run first takes it over from the report. A worker repeats its reports in
+        order, so an `adopt` never follows the answer to that step's outcome.
         """
         life, since = worker.life, self.cluster.now
+        step = worker.name, life, report.request.meta.run, report.request.epoch, report.request.assignment.position
 
         def arrive(scheduler: Scheduler) -> Reply | Later:
             ago, run = self.cluster.now - since, scheduler.table.get(report.request.meta.run)
@@ -464,10 +468,15 @@ class SimulatedRuns:
         def answered(reply: Reply | DidaError) -> None:
             if isinstance(reply, DidaError) or (isinstance(reply, Error) and reply.code in NO_ANSWER):
                 self.cluster.at(RESEND_PAUSE_SECONDS, lambda: worker.do(life, send))
-            else:
-                then()
+                return
+            if isinstance(report.message, (Ended, Failed)):
+                self._answered_at[step] = self.cluster.now
+            then()
 
         def send() -> None:
+            if isinstance(report.message, Adopt) and self._answered_at.get(step, -1.0) > since:
+                then()
+                return
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 

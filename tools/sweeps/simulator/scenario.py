@@ -362,9 +362,13 @@ def _has_heir(cluster: Cluster, node: Node) -> bool:
     """Return True if another running member has every update that this node has.
 
     Two nodes that shut down together normally exit together. But a third node may first ask one of them to let it join.
-    The node that was asked then stays until it has transferred its state.
+    The node that was asked then stays until it has transferred its state. If the third is too late, all members are
+    shutting down, and their disks keep the state.
     """
     assert node.replica is not None
+    context = node.replica.context
+    if context.disk is not None and context.others() and all(m.incarnation in context.stops for m in context.others()):
+        return True
     have = node.replica.state.log.have
     others = [other.replica for other in cluster.nodes.values() if other is not node and other.replica]
     states = [other.state for other in others if other.context.view]

@@ -105,7 +105,8 @@ def _execute(ctx: dida.Context, task: str, text: str) -> list[str]:
     place = tags["place"]
     if "once" in tags:
         ctx.once("effect", lambda: world.once.update([ctx.run]))
-    if job.queue_key and world.key_holder:
+    holder = world.scheduler.ledger.jobs.all.get(world.key_holder)
+    if job.queue_key and holder and not holder.ended:  # only a real worker reports a cancelled thread that goes on
         world.key_conflicts.append(place)
     if "slow" in tags:
         _let_everything_else_happen(job)
@@ -185,7 +186,7 @@ class Interpreter:
     def _caller(self, it: Statement, place: str) -> dida.Flow:
         flags = () if "atomic" in it.options else ("slow", "once")
         tags = {"place": place, **{name: "yes" for name in flags if name in it.options}}
-        delay = 0 if {place, it.kind} & self._world.repaired else it.options.get("delay", 0)
+        delay = 0 if place in self._world.repaired else it.options.get("delay", 0)
         caller = self._flow.options(tags=tags, undo=undo if "undo" in it.options else None, delay=delay)
         if "key" in it.options:
             return caller.options(queue=KEYED_QUEUE, queue_key=place if it.kind == "child" else "tasks")

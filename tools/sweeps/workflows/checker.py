@@ -107,10 +107,13 @@ class Checker:
         if swapped and not may_swap:
             yield "a call gets another's result", swapped
 
+        # A call that handles a timeout after the failure counts as cleanup, which only `--continue` repeats.
+        may_clean_up = "continue" in self._played.accepted and bool(world.sent_before_timeout)
         counts = Counter((each.task, each.place, each.text, each.caller) for each in self._successes)
         for (task, place, text, _), count in counts.items():
             is_redone = task == "total" and self._is_redone
-            if count > 1 and not (is_redone or place in swapped or self._may_have_lost_a_race(place)):
+            is_swapped = place in swapped or (may_swap and "first" in self._kinds)  # a loser uses no result
+            if count > 1 and not (is_redone or is_swapped or may_clean_up or self._may_have_lost_a_race(place)):
                 yield "a success is repeated", (place, text)
 
         if max(world.once.values(), default=0) > 1:

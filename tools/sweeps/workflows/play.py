@@ -213,7 +213,10 @@ class _Player:
             return
 
         self._world.has_bug = False
-        self._world.repaired = {"total", *(each.place for each in self._world.executions)}
+        # A call that is still queued would be made anew if its delay changed.
+        queued = (job for job in self._scheduler.ledger.jobs.all.values() if not job.began and not job.ended)
+        self._world.repaired = {each.place for each in self._world.executions}
+        self._world.repaired.difference_update((job.option("tags") or {}).get("place") for job in queued)
         if self._original_redos is None:
             if (plan := self._run.check_retry(**options)) and plan.dropped_signals:
                 played.accepted.add("drop")
