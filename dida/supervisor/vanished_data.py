@@ -11,8 +11,8 @@ from dida.base.placement import Groups
 from dida.errors import UserError
 from dida.machine.cluster.folder import Machine
 from dida.machine.project.config import Project
-from dida.machine.project.files import StateFolder
-from dida.machine.project.last_start import last_data
+from dida.machine.project.files import CONFIG, StateFolder
+from dida.machine.project.last_start import DEFAULT_DATA, last_data
 from dida.machine.project.membership import replication_factor
 from dida.storage.disk import archive, shrinking
 from dida.storage.disk.folder import IDENTITY, put_aside, storage_folders
@@ -85,10 +85,29 @@ def take_over_blobs(project: Project, folder: Path) -> None:
 
 def check_fresh_start(project: Project, machine: Machine | None) -> None:
     """Raise UserError if a system cannot start empty here, or would delete the blobs of the one before it."""
-    from dida.blobs.store import is_content, prepare, store_at
-
     if has_peers(machine):
         raise UserError("--fresh is not for this machine, since other servers have the cluster's records: leave it out")
+    _require_empty_store(project)
+
+
+def check_start_in_memory(project: Project, usual_data: str | None) -> None:
+    """Raise UserError if a memory-only system would delete the blobs of the one whose records are in `usual_data`."""
+    if usual_data and storage_folders(Path(usual_data)):
+        _require_empty_store(project)
+
+
+def require_one_data_directory(data: str) -> None:
+    """Raise UserError if no setting chooses between the last data directory, `data`, and a default one with records."""
+    if os.path.realpath(data) != os.path.realpath(DEFAULT_DATA) and storage_folders(Path(DEFAULT_DATA)):
+        raise UserError(
+            f"this project has records in {DEFAULT_DATA}, but has last used {data}:"
+            f" choose one with --data, or with data in {CONFIG}"
+        )
+
+
+def _require_empty_store(project: Project) -> None:
+    from dida.blobs.store import is_content, prepare, store_at
+
     if project.blobs:
         files = store_at(prepare(os.path.expanduser(project.blobs))).files
         if any(is_content(name) for name, _ in files.sizes()):

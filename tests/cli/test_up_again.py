@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from dida.cli import local
 from dida.cli.main import main
+from dida.machine.pcs.backups import system_name
 from dida.storage.disk import archive
 from dida.supervisor import layout, running
 from tools.harness.nodes import free_port
@@ -185,12 +186,70 @@ def test_a_fresh_start_refuses_a_named_store_whose_blobs_it_would_delete(up, tmp
     assert up(line="--fresh").status == 0
 
 
-@pytest.mark.parametrize("config", ["", "ports = PORT"])
-def test_projects_keep_their_ports_in_whatever_order_they_start(up, config):
-    config = config.replace("PORT", str(layout.PORTS["storage"]))
-    production, staging = up("production", config=config).ports, up("staging", config=config).ports
+def test_projects_keep_their_ports_in_whatever_order_they_start(up):
+    production, staging = up("production").ports, up("staging").ports
     assert set(production.values()).isdisjoint(staging.values())
     assert (up("staging").ports, up("production").ports) == (staging, production)
+
+
+def test_a_ports_setting_takes_no_notice_of_stopped_projects(up):
+    config = f"ports = {layout.PORTS['storage']}"
+    assert up("one", config=config).ports == up("two", config=config).ports
+
+
+def test_release_directories_share_the_ports_and_the_name_of_their_data(up, tmp_path):
+    up("unrelated")  # so that the system does not have the default ports
+    config = f'data = "{tmp_path}/disk"'
+    first = up("release1", config=config).ports
+    up("release1")  # its data has records now
+    name = system_name(tmp_path / "release1/.dida")
+    shutil.rmtree(tmp_path / "unrelated")
+    assert up("release2", config=config).ports == first
+    shutil.rmtree(tmp_path / "release1")
+    assert up("release3", config=config).ports == first
+    assert system_name(tmp_path / "release3/.dida") == name
+
+
+def test_a_copy_of_the_data_is_another_system(up, tmp_path):
+    up(config=f'data = "{tmp_path}/disk"')
+    first = up().ports
+    shutil.copytree(tmp_path / "disk", tmp_path / "snapshot")
+    copied = up("staging", config=f'data = "{tmp_path}/snapshot"').ports
+    assert set(first.values()).isdisjoint(copied.values())
+    assert system_name(tmp_path / "staging/.dida") != system_name(tmp_path / "shop/.dida")
+
+
+def test_the_first_release_after_an_upgrade_does_not_avoid_its_predecessor(up, tmp_path):
+    """Release 0.14.0 has recorded the ports only in `.dida`."""
+    first = up("release1", config=f'data = "{tmp_path}/disk"').ports
+    (tmp_path / "disk/ports.json").unlink(missing_ok=True)
+    assert up("release2", config=f'data = "{tmp_path}/disk"').ports == first
+
+
+def test_a_trial_of_another_data_directory_redirects_no_later_start(up):
+    up()
+    up(line="--data trial")
+    refused = up()
+    (text,) = refused.text.splitlines()
+    assert refused.status == 2 and ".dida/data" in text and "trial" in text
+    assert (up(line="--memory").status, up(line="--data trial").data) == (0, "trial")
+    assert up(line="--data .dida/data").data == up().data == ".dida/data"
+
+
+@pytest.mark.parametrize("project", ["shop", "next-release"])
+def test_a_start_in_memory_refuses_the_blobs_of_the_real_system(up, tmp_path, project):
+    config = f'data = "{tmp_path}/disk"\nblobs = "{tmp_path}/store"'
+    up(config=config)
+    assert up(project, "--memory", config).status == 0
+    (tmp_path / "store" / ("a" * 64)).touch()
+    refused = up(project, "--memory")
+    assert refused.status == 2 and "would delete the blobs in" in refused.text
+
+
+def test_a_system_that_is_always_in_memory_keeps_its_named_store(up, tmp_path):
+    up(line="--memory", config='blobs = "store"')
+    (tmp_path / "shop/store" / ("a" * 64)).touch()
+    assert up(line="--memory").status == 0
 
 
 def test_a_copy_is_a_first_start_but_a_moved_project_is_not(up, tmp_path):

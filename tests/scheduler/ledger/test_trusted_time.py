@@ -25,23 +25,23 @@ class Machine:
         self.clock.resume(stored)
 
 
-@pytest.mark.parametrize(("jump", "words"), [(60 * DAY, "jumped ahead by 1,440 h"), (-2 * HOUR, "gone back by 2 h")])
-def test_a_jump_is_noted_until_it_has_held_for_a_day_of_running(jump, words):
+@pytest.mark.parametrize(("jump", "words"), [(60 * DAY, ""), (-2 * HOUR, "gone back by 2 h")])
+def test_a_jump_is_doubted_until_it_has_held_for_a_day_of_running(jump, words):
     it = Machine()
     it.wall += jump
     for _ in range(3):
         it.restart(after=1)
-        assert words in it.clock.notes()[0]
+        assert [words in note for note in it.clock.notes()] == [True] * bool(words)
         assert it.clock.latest() - it.clock.earliest() == pytest.approx(abs(jump), abs=5)
         it.run(HOLD_SECONDS / 3 + 1)
     assert (it.clock.notes(), it.clock.earliest(), it.clock.latest()) == ([], it.wall, it.wall)
 
 
-@pytest.mark.parametrize(("stop", "is_noted"), [(16 * HOUR, False), (60 * DAY, True)])
-def test_a_stop_is_doubted_and_a_long_one_is_noted(stop, is_noted):
+@pytest.mark.parametrize("stop", [16 * HOUR, 60 * DAY])
+def test_a_stop_is_doubted_without_a_note(stop):
     it = Machine()
     it.restart(after=stop)
-    assert (it.clock.earliest(), bool(it.clock.notes())) == (it.wall - stop, is_noted)
+    assert (it.clock.earliest(), it.clock.notes()) == (it.wall - stop, [])
 
 
 def test_a_smaller_jump_does_not_inherit_the_time_for_which_a_larger_one_has_held():

@@ -26,8 +26,7 @@ LONGEST_LIFETIME_SECONDS = 35 * 86_400.0
 Trusted time lags by the length of a stop, so what it has stamped meanwhile would otherwise expire early by that much.
 """
 NOTED_JUMP_SECONDS = 3600.0
-NOTED_STOP_SECONDS = 86_400.0
-"""The status has no note for a smaller jump or a shorter stop."""
+"""The status has no note for a smaller jump back."""
 MAX_LEADS = 8
 """The most leads that wait to be believed. A further one begins to wait when the first is believed."""
 
@@ -37,7 +36,7 @@ class StoredTime(Struct, frozen=True, omit_defaults=True):
 
     time: float
     leads: tuple[tuple[float, float, bool], ...] = ()
-    """Each lead of the wall clock in seconds, the seconds for which it must still hold, and whether it is noted."""
+    """Each lead of the wall clock in seconds, the seconds for which it must still hold, and an unused flag."""
     behind_for: float = 0.0
     """The seconds of running time for which the wall clock has been behind."""
     behind_at: float = 0.0
@@ -52,7 +51,6 @@ class _Lead:
     """The reading, less the monotonic time."""
     due: float
     """The monotonic time from which it is believed."""
-    is_noted: bool
 
 
 class TrustedTime:
@@ -90,22 +88,21 @@ class TrustedTime:
         return self._now() + self._offset < self._behind_at + seconds
 
     def notes(self) -> list[str]:
-        """Return a note for the status while the wall clock is doubted."""
+        """Return a note for the status while the wall clock is behind. One that is ahead may only have been asleep."""
         self._read()
-        lead = self._wall() - self._now() - self._offset
-        if lead < -NOTED_JUMP_SECONDS:
-            change = f"has gone back by {-lead / 3600:,.0f} h"
-        elif lead > NOTED_JUMP_SECONDS and any(each.is_noted for each in self._leads):
-            change = f"has jumped ahead by {lead / 3600:,.0f} h, or the system was stopped for that long"
-        else:
+        hours = (self._now() + self._offset - self._wall()) / 3600
+        if hours * 3600 <= NOTED_JUMP_SECONDS:
             return []
-        return [f"the clock {change}. Nothing expires by it until it has held for a day: check the time"]
+        return [
+            f"the clock has gone back by {hours:,.0f} h. Nothing expires by it until it has held for a day:"
+            " check the time"
+        ]
 
     def stored(self) -> StoredTime:
         """Return the state from which a later process can resume."""
         self._read()
         now = self._now()
-        leads = tuple((round(it.offset - self._offset), round(it.due - now), it.is_noted) for it in self._leads)
+        leads = tuple((round(it.offset - self._offset), round(it.due - now), False) for it in self._leads)
         behind_for = 0.0 if self._behind_since is None else round(now - self._behind_since)
         return StoredTime(round(now + self._offset, 3), leads, behind_for, round(self._behind_at))
 
@@ -117,11 +114,11 @@ class TrustedTime:
             self._offset = offset
         self._has_resumed = True
 
-        leads = (_Lead(offset + lead, now + wait, is_noted) for lead, wait, is_noted in stored.leads)
+        leads = (_Lead(offset + lead, now + wait) for lead, wait, _ in stored.leads)
         self._leads = [each for each in leads if each.offset > self._offset]
         self._behind_since = now - stored.behind_for if stored.behind_for else None
         self._behind_at = min(max(self._behind_at, stored.behind_at), now + self._offset)
-        self._read(NOTED_STOP_SECONDS)
+        self._read()
 
     def resume_after(self, newest: float) -> None:
         """Continue from the newest stamp in data that has no stored time. It is minus infinity if there is no data."""
@@ -145,13 +142,13 @@ class TrustedTime:
         """Note that this scheduler has loaded the ledger, so that its own clock counts from now on."""
         self._leader_seen_at = -inf
 
-    def _read(self, noted_seconds: float = NOTED_JUMP_SECONDS) -> tuple[float, float]:
+    def _read(self) -> tuple[float, float]:
         now, wall = self._now(), self._wall()
         offset = wall - now
         if offset < self._offset - TOLERANCE_SECONDS:
             self._on_behind(now, offset)
         elif offset > self._offset + TOLERANCE_SECONDS:
-            self._on_ahead(now, offset, noted_seconds)
+            self._on_ahead(now, offset)
         else:
             self._leads.clear()
             self._behind_since = None
@@ -172,7 +169,7 @@ class TrustedTime:
             self._behind_since = None
             self._behind_at = 0.0
 
-    def _on_ahead(self, now: float, offset: float, noted_seconds: float) -> None:
+    def _on_ahead(self, now: float, offset: float) -> None:
         self._behind_since = None
         leads = self._leads
         while leads and leads[-1].offset > offset + TOLERANCE_SECONDS:
@@ -180,7 +177,7 @@ class TrustedTime:
 
         gain = offset - (leads[-1].offset if leads else self._offset)
         if gain > TOLERANCE_SECONDS and len(leads) < MAX_LEADS:
-            leads.append(_Lead(offset, self._due(now), gain > noted_seconds))
+            leads.append(_Lead(offset, self._due(now)))
 
         while leads and self._has_held(now, leads[0].due):
             self._move(min(leads.pop(0).offset, offset))
