@@ -71,7 +71,8 @@ def account_refusal(account: str, needed: Permission, is_by_option: bool = False
         option = f"--access {needed}={name}"
         if needed is Permission.VIEWER:
             option = f"--access runner={name} (or viewer={name}, only to read)"
-        return f"{who} lacks the role {needed}: start the daemons, or their puppetmaster, with {option}"
+        for_daemon = "" if needed is Permission.NODE else f", or with --access node={name} if it runs a daemon"
+        return f"{who} lacks the role {needed}: start the daemons, or their puppetmaster, with {option}{for_daemon}"
     line = f'{needed} = ["{account}"]'
     if needed is Permission.VIEWER:  # a sender's first request needs no more than this
         line = f'runner = ["{account}"] (or {line}, only to read)'

@@ -51,6 +51,10 @@ class ConnectionPool(LinkListener):
         identity = peer_of(link.client.transport)[0] if link is not None and link.client is not None else None
         return identity.kind if identity is not None else None
 
+    def forget_refusal(self, host: str, port: int) -> None:
+        """Keep a `forbidden` out of the node's status, because it was meant for a forwarded request's client."""
+        self._link((host, port)).forget_refusal()
+
     def stop(self) -> None:
         """Close all links."""
         for link in self._links.values():

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 from dida.base.metrics import Metric
 from dida.errors import DidaError
 from dida.protocols.gate import Visit
+from dida.protocols.refusers import Refusers
 from dida.protocols.wire import verb_help
 from dida.protocols.wire.messages import (
     NODE,
@@ -62,6 +63,7 @@ class RequestRecorder(typing.Protocol):
     """The methods of `dida.protocols.monitor.recorder` that a server calls to report requests to monitors."""
 
     is_on: bool
+    refusers: Refusers
 
     def serve(
         self, connection: Any, tag: str | None, request: Request, carry_out: Callable[[Request], Answer]

@@ -171,6 +171,11 @@ def test_status_leaves_out_the_timestamps() -> None:
     assert status_lines([node], None)[1].endswith("  1 held")
 
 
+def test_status_shows_no_field_that_it_does_not_know() -> None:
+    fields = {"ready": True, "runs": 2, "trusted_time": 1799440130.093, "of_a_later_release": 1}
+    assert status_lines([NodeState("sc", "scheduler", "localhost:2000", "ready", fields)], None)[1].endswith("  2 runs")
+
+
 def test_status_of_a_disk() -> None:
     disk = {"folder": "data", "bytes": 2**26, "free": 2**32, "unsynced": 0, "orphans": 2, "checkpoint": None}
     node = NodeState("s1", "storage", "localhost:5001", "ready", {"ready": True, "disk": disk})
@@ -179,19 +184,21 @@ def test_status_of_a_disk() -> None:
 
 def test_status_on_a_narrow_terminal() -> None:
     """What a node did is wrapped; where there is no room beside the rest, it stands below. Nothing is wider."""
-    node = NodeState("s1", "storage", "localhost:5001", "ready", {**ONE, "held": 7, "some_lists": {"a": [1, 2]}})
+    node = NodeState("s1", "storage", "localhost:5001", "ready", {**ONE, "held": 7, "broken_links": {"a": "out"}})
     wide, narrow, tiny = (status_lines([node], width) for width in (77, 60, 40))
     assert wide[1:] == [
         "  s1    storage  5001  ready  2     1/2     3  12 reads, 1 write, 7 held,",
-        " " * 47 + "some lists a:1 2",
+        " " * 47 + "broken links a:out",
         "  s2 is presumed dead by s1",
     ]
     assert narrow[1:3] == [
         "  s1    storage  5001  ready  2     1/2     3",
-        "      12 reads, 1 write, 7 held, some lists a:1 2",
+        "      12 reads, 1 write, 7 held, broken links a:out",
     ]
     assert all(len(line) <= 40 for line in tiny)
-    piped = status_lines([evolve(node, fields={**node.fields, "some_lists": {"a": list(range(99))}})], None)
+    piped = status_lines(
+        [evolve(node, fields={**node.fields, "broken_links": {"a": " ".join(map(str, range(99)))}})], None
+    )
     assert [line.split()[0] for line in piped] == ["node", "s1", "s2"], "on a pipe each node is one line"
     assert piped[1].endswith("98")
 

@@ -197,3 +197,20 @@ def test_an_acknowledged_outcome_is_sent_again_to_the_next_scheduler(scheduler: 
     scheduler.answer()
     scheduler.reports.tell_outcomes(HERE, "next")
     assert [message for message, _ in scheduler.asked] == [ended]
+
+
+def test_forbidden_reports_are_kept_until_the_scheduler_admits_the_worker() -> None:
+    scheduler = Scheduler()
+    scheduler.tell(1, 2)
+    scheduler.answer(Error(errors.FORBIDDEN, ("the account nobody lacks the role node",)))
+    scheduler.clock.advance(1)
+    assert (scheduler.heard(), scheduler.reports.undelivered) == ([1, 2], 0)
+    scheduler.answer()
+    assert scheduler.reports.waiting == 0
+
+
+def test_a_removed_machine_gives_its_reports_up() -> None:
+    scheduler = Scheduler()
+    scheduler.tell(1)
+    scheduler.answer(Error(errors.FORBIDDEN, ("this machine has been removed",), {"removed": True}))
+    assert (scheduler.reports.waiting, scheduler.reports.undelivered) == (0, 1)

@@ -28,6 +28,10 @@ class StartRuns(Request, frozen=True):
     about: ClassVar[str] = "store durable {runs} in order, up to the first one that must wait or is refused"
     permission: ClassVar[Permission] = Permission.RUNNER
     runs: Annotated[tuple[Run, ...], Meta(max_length=MAX_RUNS)] = ()
+    check_queue: ClientId | None = None
+    """If given, nothing is stored. The reply is the error that a run in this queue would get now, if any."""
+    sent_by: ClientId = ""
+    """With `check_queue`, the running task that would send that run."""
 
 
 class AwaitRuns(Request, frozen=True):

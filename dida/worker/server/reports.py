@@ -240,12 +240,14 @@ class ReportQueue:
     def _acknowledged(self, report: Report, reply: Reply | DidaError) -> None:
         """Handle the reply to a report. Even an error reply acknowledges it.
 
-        Without a reply it is sent again, unless it is too long to send.
+        Without a reply it is sent again, unless it is too long to send. So is one that is forbidden, since the
+        scheduler may yet admit this worker, unless its machine has been removed.
         """
-        if isinstance(reply, DidaError) and reply.code != errors.LINE_TOO_LONG:
-            self._unacknowledged(report)
-            return
         if isinstance(reply, (DidaError, Error)):  # a union would be built anew for every report
+            is_unanswered = isinstance(reply, DidaError) and reply.code != errors.LINE_TOO_LONG
+            if is_unanswered or (reply.code == errors.FORBIDDEN and not reply.object.get("removed")):
+                self._unacknowledged(report)
+                return
             self.undelivered += 1
             what = verb_of(type(report.message))
             text = "{what} of run {run} did not get to {to}: {code} {why}"

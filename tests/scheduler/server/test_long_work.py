@@ -1,11 +1,13 @@
 """Long and queued work finishes, runs once, and fails only for the limit that it really hit."""
 
+import socket
 from pathlib import Path
 
 import pytest
 import pytest_twisted
 
-from dida.base.addresses import StorageAddress
+from dida.base.addresses import Address, StorageAddress
+from dida.scheduler.core import election
 from dida.scheduler.executions import placement, recovery, reported
 from dida.scheduler.executions.executions import Executions
 from dida.scheduler.executions.recovery import MAX_SUSPECTED_CRASHES
@@ -124,3 +126,12 @@ async def test_no_run_starts_while_the_storage_has_not_said_whether_code_is_depl
     system.scheduler.election._began -= 3600
     reply = await system.ask('run 0 Job {"deadline": 0.2}')
     assert reply.code == "unavailable" and "whether code is deployed" in reply.words[0]
+
+
+@pytest_twisted.ensureDeferred
+async def test_that_refusal_does_not_wait_for_a_paused_storage(system, monkeypatch):
+    monkeypatch.setattr(election, "PROBE_TIMEOUT", 600.0)
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        system.start(1, storage=[StorageAddress(1, "s1", Address(*paused.getsockname()))])
+        reply = await system.ask('run 0 Job {"deadline": 0.2}')
+    assert reply.code == "unavailable"
