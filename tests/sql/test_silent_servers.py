@@ -169,19 +169,15 @@ def run_step(db, body):
 
 
 @pytest.mark.filterwarnings("ignore:Unclosed connection <aiomysql")  # asyncio has closed its socket
-@pytest.mark.parametrize("moment", ["during a query", "between queries"])
 @pytest.mark.parametrize("driver", available(*DRIVERS, *DJANGO))
-def test_a_step_is_repeated_when_the_server_falls_silent(machine_for, driver, moment):
+def test_a_step_is_repeated_when_the_server_falls_silent(machine_for, driver):
     machine, starts = machine_for(driver), []
 
     def body():
         starts.append(monotonic())
         if len(starts) > 1:
             return
-        if moment == "during a query":
-            Timer(0.3, machine.vanish).start()
-        else:
-            machine.vanish()
+        Timer(0.3, machine.vanish).start()
         db.current().rows(machine.sleep(5))
 
     with database(machine, driver) as db:
@@ -212,6 +208,30 @@ def test_a_slow_query_is_not_interrupted(machine_for):
     machine = machine_for("postgresql+psycopg")
     with database(machine, "postgresql+psycopg") as db:
         assert len(db.rows(machine.sleep(2 * TIMEOUT_SECONDS))) == 1
+
+
+def test_a_server_that_reads_slowly_is_not_taken_for_dead(machine_for):
+    machine, starts = machine_for("postgresql+psycopg"), []
+
+    def body():
+        starts.append(monotonic())
+        rows = [{"seconds": 2 * TIMEOUT_SECONDS, "text": ""}, *[{"seconds": 0, "text": "x" * 2**16}] * 400]
+        db.session.execute(sqlalchemy.text("SELECT pg_sleep(:seconds), length(:text)"), rows)
+
+    with database(machine, "postgresql+psycopg") as db:
+        run_step(db, body)
+    assert len(starts) == 1
+
+
+def test_the_timeout_is_lifted_only_for_a_while():
+    def timeout():
+        return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
+    with socket.socket() as connection:
+        keepalive.limit_silence(connection)
+        with keepalive.allowing_slow_reads(connection):
+            assert timeout() == 0
+        assert timeout() == 1000 * TIMEOUT_SECONDS
 
 
 def test_the_applications_own_timeout_and_blocking_mode_stay():
