@@ -20,7 +20,7 @@ from dida.celery.beat_failures import failure_to_send
 from dida.celery.sending import sent_once
 from dida.celery.timetable import Entry, entries_of, schedule_for, scheduler_class
 from dida.client.sending.shared import test_client
-from dida.functions.context import Context
+from dida.functions.context import Context, link_of_context
 from dida.functions.definition import Definition, is_sensitive
 from dida.protocols.wire.periodic import TASK_KEY, Periodic, split_input
 
@@ -66,9 +66,9 @@ class PeriodicSender:
 
         def send_periodic_task(ctx: Context, schedule: str) -> str:
             """Send the task of an entry of beat_schedule, and return its id."""
-            # A test's virtual time would be long past by Celery's clock, so the task would expire.
-            due = ctx.scheduled_at if test_client() is None else None
-            return self.send(schedule, str(ctx.uuid()), due)
+            # The time of a backfill is long past, and so is a test's by Celery's clock, so the task would expire.
+            is_for_now = test_client() is not None or link_of_context(ctx).is_backfill
+            return self.send(schedule, str(ctx.uuid()), None if is_for_now else ctx.scheduled_at)
 
         self.operator = Definition(send_periodic_task, {"retries": 10, "timeout": 600})
         self.operator.name = PERIODIC_SENDER + re.sub(r"\W", "_", application)

@@ -15,6 +15,8 @@ from dida.celery.outbox import Beat
 from dida.celery.periodic import PeriodicSender
 from dida.celery.transport import Channel
 from dida.errors import UserError
+from dida.functions.context import Context
+from dida.functions.link import StepLink
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire import calendar
 from tests.celery.support.beat import sender_for
@@ -134,6 +136,15 @@ def test_a_task_is_sent_as_by_beat_with_one_id_for_each_time(monkeypatch):
     task, queue = sent[0]
     assert (task.id, task.summary, queue) == (first, "[7]", "mail")
     assert datetime.fromisoformat(task.headers["expires"]) == due + timedelta(seconds=60)
+
+
+@pytest.mark.parametrize("is_backfill", [False, True])
+def test_a_backfill_expires_from_the_present(monkeypatch, is_backfill):
+    sender, dues = sender_for(5, {"options": {"expires": 60}}), []
+    monkeypatch.setattr(sender, "send", lambda input, key, due: dues.append(due))
+    link = StepLink(scheduled=86_400.0, is_backfill=is_backfill)
+    sender.operator.function(Context("r1", 0, "", None, link), "shop:tick")
+    assert (dues == [None]) == is_backfill
 
 
 def test_a_time_after_the_starting_deadline_is_not_sent():

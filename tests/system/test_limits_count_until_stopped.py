@@ -50,6 +50,17 @@ async def workflow(flow: dida.Flow, file: str, is_first: bool) -> None:
 @dida.task(timeout=0.5, retries=1, backoff=0)
 def retried(ctx: dida.Context, file: str) -> None:
     work(file, ctx.attempt == 1)
+
+@dida.flow
+async def silent(flow: dida.Flow) -> None:
+    await flow.signal("never")
+
+@dida.task
+def waits(file: str, how: str, url: str = "") -> None:
+    if how:
+        run = dida.connect(url).submit(silent)
+        note(file, "waits")
+        {"value": run.value, "ask": lambda: run.ask("why", 1), "stream": lambda: list(run.stream())}[how]()
 """
 
 
@@ -84,6 +95,15 @@ def test_the_next_run_of_a_key_waits_for_the_cancelled_code(d, tmp_path, task):
     let_it_stop(file)
     new.value(30)
     assert (file.read_text(), old.status().phase) == ("begins ends begins ends ", "cancelled")
+
+
+@pytest.mark.parametrize("how", ["value", "ask", "stream"])
+def test_a_cancellation_ends_a_tasks_wait_for_another_run(d, tmp_path, how):
+    file, keyed = tmp_path / "notes", d.options(queue="keyed", queue_key=how)
+    old = keyed.submit("waits", {"file": str(file), "how": how, "url": str(d._talk.nodes.schedulers[0])})
+    until("it waits", file.exists)
+    old.cancel()
+    keyed.submit("waits", {"file": str(file), "how": ""}).value(25)
 
 
 def test_a_retry_waits_for_the_attempt_that_has_timed_out(d, tmp_path):

@@ -22,7 +22,6 @@ from threading import Lock, Timer, current_thread
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from weakref import finalize
 
-from dida.base.step_variables import current_attempt
 from dida.client.requests.streams import check_map_options
 from dida.client.sending import enqueuing
 from dida.client.sending.enqueuing import Function
@@ -30,6 +29,7 @@ from dida.client.sending.map_resuming import Resumption
 from dida.client.sending.map_window import MAX_READING_SECONDS, MapWindow
 from dida.client.sending.shared import test_client
 from dida.errors import BadRequest, Unavailable
+from dida.functions.origin import is_abandoned
 from dida.functions.warnings import advise
 
 R = TypeVar("R")
@@ -282,8 +282,7 @@ def _check_attempt() -> None:
 
     The map must check this itself, because a thread cannot be cancelled as a coroutine can.
     """
-    attempt = current_attempt.get()
-    if attempt is not None and attempt.is_interrupted and not attempt.is_closed:
+    if is_abandoned():
         raise Unavailable("the task was cancelled or has timed out, so its map sends no more")
 
 

@@ -100,6 +100,7 @@ def test_a_time_that_has_run_before_runs_again():
     [
         ({"at": "2027-04-01"}, "is in the future"),
         ({"since": "1d", "until": "2027-04-01"}, "is in the future"),
+        ({"since": "1d", "until": "9999-12-31T23:59:59.999999+00:00"}, "is in the future"),
         ({"at": "yesterday"}, "invalid at"),
         ({"since": "30"}, "invalid since"),
         ({"since": "1h"}, "has no time from"),

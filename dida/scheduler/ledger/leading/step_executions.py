@@ -131,6 +131,7 @@ class StepExecutions:
                 limited=is_paced or bool(backlog.settings.rate),
                 updates=job.updates,
                 scheduled=ledger.jobs.families.scheduled_at(job),
+                is_backfill=job.is_backfill,
                 turn=ledger.turns.following(job) if holder else None,
                 caller=job.parent,
                 admitted=first_epoch if wait and not launch.inherited else None,
