@@ -6,6 +6,7 @@ Its `TaskResult` has an id before it is sent. For a `unique` task, sending may c
 from __future__ import annotations
 
 import os
+from collections.abc import Hashable
 from contextlib import AbstractContextManager
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 from dida.base.arguments import format_arguments
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.client.lowlevel import run_request, store_input
-from dida.client.sending.shared import submit
+from dida.client.sending.shared import check_can_send, submit
 from dida.client.sending.task_options import current_options
 from dida.django import api
 from dida.django.arguments import TaskCall
@@ -102,6 +103,16 @@ class Submission:
                 self._input = store_input(client, self._input)
         self._request_id = f"{os.urandom(8).hex()}:{next(_numbers)}"
         self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
+
+    @property
+    def target(self) -> Hashable:
+        """The system and the queue to which the call goes."""
+        return self._options, self._call.queue_name
+
+    def check(self) -> None:
+        """Raise the DidaError with which `send` would fail now."""
+        with self._connect() as client:
+            check_can_send(client, self._call.queue_name, creates_queue=True)
 
     def on_deferred(self) -> None:
         """Give the result a lasting id, now that the call will be sent only after a transaction commits.

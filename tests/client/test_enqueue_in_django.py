@@ -34,7 +34,8 @@ with local_client(), warnings.catch_warnings(record=True) as caught:
 
     with transaction.atomic():
         for _ in range(2):
-            nothing.options(priority=1).enqueue()
+            nothing.enqueue(), nothing.options(key="k", enqueue_on_commit=False).enqueue()
+            nothing.options(key="k").enqueue()
     (warning,) = caught
     assert (warning.category, warning.filename) == (dida.DidaWarning, "<string>"), warning
     assert "nothing is enqueued inside a transaction" in str(warning.message)
@@ -43,10 +44,15 @@ with local_client(), warnings.catch_warnings(record=True) as caught:
     async def view():
         return await (await count.aenqueue()).value()
 
-    with transaction.atomic():
+    with transaction.atomic(), transaction.atomic():  # a module's fixture, and the test
         connection.atomic_blocks[-1]._from_testcase = True
         connection.cursor().execute("insert into orders values (1)")
         assert count.enqueue().value() == async_to_sync(view)() == 1  # the task sees the test's rows
+        with transaction.atomic():
+            run = count.enqueue()
+            connection.cursor().execute("insert into orders values (2)")
+        connection.cursor().execute("delete from orders where id = 2")
+        assert run.value() == 2
     assert len(caught) == 1, caught[-1]
 
     with transaction.atomic():

@@ -6,6 +6,10 @@ import time
 
 import pytest
 
+import dida
+from dida.client.lowlevel import ask_leader
+from dida.client.sending import shared
+from dida.protocols.wire.batches import StartRuns
 from tests.support.apps import write
 from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem, despite_outages
@@ -77,3 +81,16 @@ def test_steps_wait_for_a_frozen_storage_node_and_run_once(tmp_path, outage):
         assert [despite_outages(lambda run=run: run.value(60)) for run in runs] == [1] * len(STEPS)
         assert [(folder / f"{name}.begun").read_text() for name in STEPS] == ["x"] * len(STEPS)
         assert "problems" not in system.nodes["w1"].status()
+
+
+@pytest.mark.parametrize("is_old_leader", [False, True])
+def test_a_leader_without_storage_does_not_say_that_it_takes_work(tmp_path, monkeypatch, is_old_leader):
+    with DurableSystem(write(tmp_path, {"operators/tasks.py": TASKS}), "s1 w1 sc1") as system, system.connect() as d:
+        if is_old_leader:
+            monkeypatch.setattr(shared, "StartRuns", lambda **fields: StartRuns())
+            monkeypatch.setattr(shared, "ask_leader", lambda *call: {**ask_leader(*call), "ignored": ["check_queue"]})
+        shared.check_can_send(d, "")
+        system.nodes["s1"].pause()
+        with dida.connect(system.urls("scheduler")["sc1"], deadline=1) as hasty, pytest.raises(dida.DidaError):
+            shared.check_can_send(hasty, "")
+        system.nodes["s1"].resume()

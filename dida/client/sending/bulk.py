@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import copy_context
 from itertools import islice
@@ -50,6 +50,8 @@ def bulk() -> Iterator[None]:
         finally:
             with suppress(ValueError):  # a generator may end in another thread
                 open_bulk.reset(token)
+            while own.at_exit:
+                own.at_exit.popitem()[1]()
             own.finish()
 
 
@@ -57,6 +59,8 @@ class Bulk:
     """Queues the sends of one `dida.bulk` block, and stores them from a background thread."""
 
     def __init__(self) -> None:
+        self.at_exit: dict[str, Callable[[], None]] = {}
+        """The functions to call when the block ends, each under a name that keeps it from being added twice."""
         self._owner = os.getpid(), get_ident(), current_run.get()
         self._sender = BatchSender()
         self._changed = Condition()

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
+from dida.errors import BadRequest
 from dida.functions.definition import Definition, Options, check_option_names, declare
 from dida.protocols.wire.options import RunOptions, documented, to_fields
 
@@ -26,6 +27,18 @@ R_co = TypeVar("R_co", covariant=True)
 F_co = TypeVar("F_co", covariant=True)
 
 METHODS = ("enqueue", "aenqueue", "find", "afind", "options", "map", "amap")
+ON_COMMIT = "enqueue_on_commit"
+
+
+class EnqueueOptions(RunOptions, total=False):
+    """The options of a task's `options` method."""
+
+    enqueue_on_commit: bool
+
+
+def run_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return those of the `EnqueueOptions` that apply to the run, and not to how it is sent."""
+    return {name: value for name, value in options.items() if name != ON_COMMIT}
 
 
 class Enqueuer(Generic[F_co]):
@@ -40,7 +53,7 @@ class Enqueuer(Generic[F_co]):
         self._options = options
 
     @documented(RunOptions)
-    def options(self, **options: Unpack[RunOptions]) -> Enqueuer[F_co]:
+    def options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[F_co]:
         """Return the same task with options for the runs that you send through it::
 
             send.options(queue="mail", delay="10m", key=f"welcome/{user}").enqueue(user)
@@ -53,9 +66,14 @@ class Enqueuer(Generic[F_co]):
         other arguments, it raises `IdInUse`. Repeating a ``unique`` key returns the same run only while that run is
         unfinished, and ``debounce`` and ``max_wait`` postpone its start.
 
+        In a Django transaction, `enqueue` waits for the commit. With ``enqueue_on_commit=False`` it sends at once, so
+        the task runs even after a rollback.
+
         These options override those of `dida.task_options`. Raises `BadRequest` for an invalid value.
         """
-        to_fields(options, RunOptions)  # a mistake is reported where it is written
+        to_fields(run_options(options), RunOptions)  # a mistake is reported where it is written
+        if not isinstance(options.get(ON_COMMIT, True), bool):
+            raise BadRequest(f"invalid {ON_COMMIT} {options.get(ON_COMMIT)!r}: write True or False")
         return Enqueuer(self._function, (*self._options, options))
 
     @overload

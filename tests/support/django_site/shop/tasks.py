@@ -202,3 +202,8 @@ async def welcome(flow, name: str) -> str:
 @dida.flow
 async def enqueues(flow) -> None:
     same.enqueue(Path.cwd().name)
+
+
+@dida.task
+def native(number: int) -> int:
+    return number
