@@ -219,11 +219,15 @@ def test_a_copy_of_the_data_is_another_system(up, tmp_path):
     assert system_name(tmp_path / "staging/.dida") != system_name(tmp_path / "shop/.dida")
 
 
-def test_the_first_release_after_an_upgrade_does_not_avoid_its_predecessor(up, tmp_path):
+def test_the_first_release_after_an_upgrade_succeeds_its_predecessor(up, tmp_path):
     """Release 0.14.0 has recorded the ports only in `.dida`."""
-    first = up("release1", config=f'data = "{tmp_path}/disk"').ports
+    up("unrelated")
+    up("release1", config=f'data = "{tmp_path}/disk"')
+    first = up("release1").ports
     (tmp_path / "disk/ports.json").unlink(missing_ok=True)
+    shutil.rmtree(tmp_path / "unrelated")
     assert up("release2", config=f'data = "{tmp_path}/disk"').ports == first
+    assert system_name(tmp_path / "release2/.dida") == system_name(tmp_path / "release1/.dida")
 
 
 def test_a_trial_of_another_data_directory_redirects_no_later_start(up):
