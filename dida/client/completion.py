@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Any, TypeVar
 
@@ -51,6 +51,9 @@ def _completed(systems: list[dict[Started, AnyRun]], ends: float, timeout: float
     """
     if bulk := open_bulk.get():
         bulk.flush()
+    for started in chain.from_iterable(systems):
+        if started.send_now is not None:
+            started.send_now()
     groups = [_Group(runs) for runs in systems]
     while groups := [group for group in groups if group.open]:
         is_last_look = monotonic() >= ends

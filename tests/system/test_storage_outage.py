@@ -57,7 +57,7 @@ def writing(ctx, folder: str) -> int:
     while not os.path.exists(f"{folder}/go"):
         time.sleep(0.02)
     ctx.state.set("writing", 1)
-    return ctx.state.get("writing")
+    return ctx.state.get("writing", object)
 """
 STEPS = ("isolated", "pooled", "by_default", "in_thread", "on_loop", "writing")
 
@@ -89,7 +89,9 @@ def test_a_leader_without_storage_does_not_say_that_it_takes_work(tmp_path, monk
         if is_old_leader:
             monkeypatch.setattr(shared, "StartRuns", lambda **fields: StartRuns())
             monkeypatch.setattr(shared, "ask_leader", lambda *call: {**ask_leader(*call), "ignored": ["check_queue"]})
-        shared.check_can_send(d, "")
+        shared.check_can_send(d, "default")
+        with pytest.raises(dida.errors.BadRequest, match="there is no queue nowhere"):
+            shared.check_can_send(d, "nowhere")
         system.nodes["s1"].pause()
         with dida.connect(system.urls("scheduler")["sc1"], deadline=1) as hasty, pytest.raises(dida.DidaError):
             shared.check_can_send(hasty, "")

@@ -1,16 +1,10 @@
-import logging
-
 from django.db import transaction
 from django.http import HttpResponse, HttpResponseBadRequest
 from django.shortcuts import get_object_or_404
 from django.views.decorators.http import require_POST
 
-from dida.errors import Unavailable, UnknownOutcome
-
 from .models import Question
 from .tasks import count_votes
-
-log = logging.getLogger(__name__)
 
 
 def detail(request, question_id):
@@ -23,10 +17,7 @@ def vote(request, question_id):
     question = get_object_or_404(Question, pk=question_id, is_open=True)
     if not (choice := request.POST.get("choice")):
         return HttpResponseBadRequest("Send a choice.\n")
-    try:
-        with transaction.atomic():
-            question.vote_set.create(choice=choice)
-            count_votes.enqueue(question.id)
-    except (Unavailable, UnknownOutcome):
-        log.exception("the vote is stored, but may not be counted until the next one")
+    with transaction.atomic():
+        question.vote_set.create(choice=choice)
+        count_votes.enqueue(question.id)
     return HttpResponse("Thank you.\n", content_type="text/plain", status=202)
