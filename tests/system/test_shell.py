@@ -90,3 +90,10 @@ def test_a_terminal_shows_events_until_the_next_line(node, tmp_path):
         assert terminal.end() == 0
         assert "unseen" not in terminal.raw
         assert terminal.mode == terminal.found
+
+
+@pytest.mark.parametrize(("first", "status"), [(b"status", 0), (b"read nobody", 1)])
+def test_a_pipe_exits_with_1_after_an_error(start_shell, first, status):
+    shell = start_shell()
+    output, _ = shell.communicate(first + b"\nwrite colour red\n", 60)
+    assert (shell.returncode, output.splitlines()[-1][:2]) == (status, b"ok")
