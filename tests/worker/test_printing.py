@@ -146,6 +146,22 @@ def test_what_is_printed_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
     assert step.end() == "inside\n"
 
 
+def test_the_log_has_a_steps_last_line_and_counts_what_it_leaves_out(log: list[str]) -> None:
+    clock = Clock()
+    logs = LogOfSteps(clock.seconds, clock.callLater)
+    slow, chatty = (StepOutput(step_request(Meta(run, "localhost:1")), logs) for run in ("r1", "r2"))
+    for _ in range(20):
+        slow.write((b"x" * 99 + b"\n") * 50)
+        clock.advance(1)
+    chatty.write(b"line\n" * 1000)
+    slow.write(b"the error\n")
+    clock.advance(1)
+    assert log[-2:] == [
+        "run r1: AnyOperator at position 0 printed: the error",
+        "900 more lines that operators printed are not in this log",
+    ]
+
+
 def test_the_log_is_not_flooded(log: list[str]) -> None:
     """So many lines a second go into the log, whatever number of steps print; the others are counted there."""
     clock = Clock()
@@ -156,7 +172,7 @@ def test_the_log_is_not_flooded(log: list[str]) -> None:
         step.write(b"line\n" * 100)
     assert len(log) == MAX_LINES_PER_SECOND
     clock.advance(1)
-    steps[0].write(b"y" * 5000 + b"\n")
+    steps[0].write(b"y" * 3000 + b"\n")
     more, last = log[MAX_LINES_PER_SECOND:]
     assert more == "800 more lines that operators printed are not in this log"
     assert last == f"run r0: AnyOperator at position 0 printed: {'y' * 1000}"
