@@ -17,7 +17,7 @@ def test_an_approved_order(dida_client, bank):
     run = checkout.enqueue(Order("o1", {"tea": 2}))
     run.signal("approved", True)
     assert run.value() == "payment-o1"
-    assert (dida_client.state.get("stock/tea"), bank.paid()) == (3, ["o1"])
+    assert (dida_client.state.get("stock/tea", int), bank.paid()) == (3, ["o1"])
 
 
 @pytest.mark.parametrize(
@@ -31,4 +31,4 @@ def test_an_approved_order(dida_client, bank):
 def test_a_failed_order_is_undone(dida_client, bank, order, reason):
     with pytest.raises(dida.RunFailed, match=reason):
         checkout.enqueue(order).value()
-    assert (dida_client.state.get("stock/tea"), bank.paid()) == (5, [])
+    assert (dida_client.state.get("stock/tea", int), bank.paid()) == (5, [])

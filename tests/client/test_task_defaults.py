@@ -198,7 +198,7 @@ async def sell_async(ctx: dida.AsyncContext, options: dict) -> None:
 def test_an_atomic_task_may_send_only_what_a_repeated_try_would_not_double(dida_client, task):
     assert "workflow" in task.enqueue({}).outcome().reason
     assert not places(dida_client, "forward")
-    assert not dida_client.state.get("sold", default=False)
+    assert not dida_client.state.get("sold", object, default=False)
     task.enqueue({"key": "order-1"}).value()
     task.enqueue({"unique": "order-2"}).value()
     assert len(places(dida_client, "mail.send")) == 2

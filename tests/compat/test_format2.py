@@ -59,13 +59,13 @@ def test_queued_runs_finish_and_keep_their_keys(d):
 def test_a_flow_keeps_the_old_rules_until_it_restarts(d, name, result, notes):
     run = d.options(wait_parked=False).find(RUNS[name])
     run.signal("go")
-    assert (run.value(30), sorted(d.state.get(name))) == (result, notes)
+    assert (run.value(30), sorted(d.state.get(name, object))) == (result, notes)
 
 
 def test_a_compensation_is_still_owed(d):
     d.find(RUNS["saga"]).signal("go")
     assert d.find(RUNS["saga"]).outcome(30).reason.endswith("NonRetryable: no")
-    assert d.state.get("saga") == ["undone"]
+    assert d.state.get("saga", object) == ["undone"]
 
 
 def test_failed_runs_can_be_retried(d, system):
@@ -74,4 +74,4 @@ def test_failed_runs_can_be_retried(d, system):
     with pytest.raises(BadRequest, match="sale called note after its failure"):
         d.find(RUNS["sale"]).retry()
     d.find(RUNS["sale"]).retry(fresh=True).value(30)
-    assert d.state.get("sale") == ["billed", "paid back", "billed"]
+    assert d.state.get("sale", object) == ["billed", "paid back", "billed"]

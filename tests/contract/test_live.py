@@ -206,7 +206,7 @@ def test_a_retry_gets_the_records_and_supersedes_the_other_items(durable):
     kept, lost, notice = run.stream()
     assert (kept.value, lost.value, notice.kind) == ("kept", "lost", "superseded")
     assert (notice.supersedes(kept), notice.supersedes(lost)) == (False, True)
-    assert run.value() == durable.state.get(f"number/{run.id}")
+    assert run.value() == durable.state.get(f"number/{run.id}", object)
 
 
 def test_records_outlive_a_failure_until_a_fresh_retry(durable):
@@ -325,7 +325,7 @@ def test_steps_wait_for_a_record_oldest_first(durable):
     runs = [durable.submit("acquire", "slots") for _ in range(4)]
     until("all wait", lambda: all(run.status().phase == "waiting" for run in runs))
     assert runs[0].status().waiting_for == "a change of 'slots'"
-    assert durable.state.get("slots", default=None) is None
+    assert durable.state.get("slots", object, default=None) is None
     runs[1].cancel()
     durable.state.set("slots", 2)
     assert (runs[0].value(30), runs[2].value(30), runs[1].status().phase) == (2, 1, "cancelled")

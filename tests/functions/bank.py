@@ -46,7 +46,7 @@ def atomic_isolated(ctx: dida.Context) -> int:
 
 @dida.operator(atomic=True)
 async def atomic_async(ctx: dida.AsyncContext) -> int:
-    await asyncio.gather(*(ctx.state.get(ctx.input + key, default=0) for key in "aba"))
+    await asyncio.gather(*(ctx.state.get(ctx.input + key, object, default=0) for key in "aba"))
     return await move_async(ctx.state, ctx.input)
 
 
@@ -58,7 +58,7 @@ async def atomic_twisted(ctx: dida.AsyncContext) -> int:
 @dida.operator(atomic=True)
 def erratic(ctx: dida.Context) -> str:
     token = uuid4().hex
-    ctx.state.get(token, default=None)
+    ctx.state.get(token, object, default=None)
     ctx.state.set("token", token)
     atomic(ctx)
     return token

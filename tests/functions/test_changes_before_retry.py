@@ -24,6 +24,6 @@ def test_a_change_that_every_attempt_repeats_may_be_followed_by_another(dida_cli
         if ctx.attempt < 3:
             raise dida.Retry(after=2)
         ctx.state.set("mail/status", "sent")
-        return ctx.state.get("mail/status")
+        return ctx.state.get("mail/status", object)
 
     assert dida_client.options(durable=True).call(send) == "sent"

@@ -129,7 +129,7 @@ each_mistake = pytest.mark.parametrize("function", MISTAKES, ids=lambda function
 def test_the_run_fails_with_advice(dida_client, function):
     reason = dida_client.options(durable=True).submit(function).outcome().reason
     assert MISTAKES[function] in reason
-    assert not dida_client.state.get("sold", default=False)
+    assert not dida_client.state.get("sold", object, default=False)
 
 
 @each_mistake

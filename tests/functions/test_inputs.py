@@ -95,8 +95,8 @@ def test_a_call_by_name_binds_as_python_does(args, kwargs, parameters, expected)
     check(parameters, encode_untyped(args, kwargs), expected)
 
 
-def test_several_arguments_for_one_untyped_parameter_get_a_warning():
-    with pytest.warns(DidaWarning, match="only parameter, event"):
+def test_several_arguments_for_one_untyped_parameter_are_refused():
+    with pytest.raises(InvalidValue, match="unknown field `a`"):
         check("event", encode_untyped([], {"a": 1}), {"event": {"a": 1}})
 
 

@@ -15,7 +15,7 @@ def mail() -> None:
 
 @dida.task(atomic=True, retries=0)
 def sell(ctx: dida.Context) -> None:
-    if ctx.state.get("broken", default=False):
+    if ctx.state.get("broken", object, default=False):
         raise ValueError("broken")
     mail.enqueue()
     SOLD.append(ctx.run)

@@ -105,7 +105,7 @@ def test_limits(d, at):
     for count, value, text in ((101, "1", "at most 100"), (3, "x" * 400_000, "line-too-long"), (1, "\ud800", "")):
         with pytest.raises(dida.Error, match=text or None):
             d.storage.commit({}, {f"{at}{n}": value for n in range(count)})
-    assert d.state.get(f"{at}0", default=None) is None
+    assert d.state.get(f"{at}0", object, default=None) is None
     assert d.call(bank.long_output, 100_000) == '"' * 100_000
     if hasattr(d, "system"):
         d.system.catalog.blobs = ""  # like the real one, it then has no blob store
@@ -250,7 +250,7 @@ def test_an_atomic_step_cannot_delete_a_blob(dida_client):
 def test_a_missing_await_or_default_is_named(dida_client):
     @dida.operator
     async def careless(ctx: dida.AsyncContext):
-        work = ctx.state.get("k")
+        work = ctx.state.get("k", object)
         work.close()
         return work
 
@@ -266,4 +266,4 @@ def test_an_overlong_commit_is_refused_before_it_is_sent(d, at):
     for character, count in (("語", 400_000), ("\x01", 200_000)):
         with pytest.raises(dida.errors.LineTooLong, match="exceed the line length limit"):
             d.storage.commit({}, {at: character * count})
-    assert d.state.get(at, default=None) is None
+    assert d.state.get(at, object, default=None) is None

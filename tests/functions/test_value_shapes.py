@@ -264,8 +264,7 @@ def test_once_warns_if_its_result_has_too_many_unset_fields(dida_client, monkeyp
         return ctx.once("user", fetch).name
 
     monkeypatch.setattr(unset_fields, "MAX_DESCRIPTION_BYTES", 0)
-    with pytest.warns(dida.DidaWarning, match="too many Pydantic models"):
-        assert greet.enqueue().value() == "Ada"
+    assert "smaller batches" in greet.enqueue().outcome().reason
 
 
 @pytest.mark.parametrize("is_durable", [True, False])

@@ -125,7 +125,7 @@ def test_a_failure_commits_nothing(db, step):
     def pay(ctx, how: str) -> int:
         add(db, 1)
         if how == "state":
-            db.wait(ctx.state.get("a"))
+            db.wait(ctx.state.get("a", object))
         return 1 // 0 if how == "raise" else object()
 
     for how, text in {"raise": "by zero", "state": "cannot use ctx.state", "result": "result"}.items():

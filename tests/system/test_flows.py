@@ -82,12 +82,12 @@ def test_a_schedule_skips_while_its_flow_waits(d):
 
 def test_cancellation_waits_for_a_running_step(d, tmp_path):
     run = d.submit(f.trip, key := str(tmp_path / "go"))
-    until("the step runs", lambda: d.state.get(key, default=None))
+    until("the step runs", lambda: d.state.get(key, object, default=None))
     assert run.cancel()
     assert reach(run, "compensating").status().waiting_for == "book to end"
     (tmp_path / "go").touch()
     reach(run, "cancelled")
-    assert d.state.get(key) == ["begun", "booked", "unbooked", "apologised"]
+    assert d.state.get(key, object) == ["begun", "booked", "unbooked", "apologised"]
 
 
 @pytest.mark.parametrize("seconds", [0, 1])
@@ -129,7 +129,7 @@ def test_a_diverging_replay(system, d, tmp_path):
 def test_an_oversized_history(d):
     with pytest.raises(dida.RunFailed, match=r"limit of its history \(64 MiB\): use flow.restart"):
         d.call(f.hoard)
-    assert d.state.get("hoard") == ["compensated"]
+    assert d.state.get("hoard", object) == ["compensated"]
 
 
 FATES = ("slow", "declined", "approved", "cancelled", "expired", "rejected", "approved", "raced")

@@ -95,7 +95,7 @@ def test_a_semaphore_holds_across_a_failover(system, d, guests):
     spans = [despite_outages(lambda run=run: run.value(300)) for run in runs]
     changes = sorted((time, change) for span in spans for time, change in zip(span, (1, -1), strict=True))
     assert max(accumulate(change for _, change in changes)) <= 5
-    assert d.state.get(name) == 5
+    assert d.state.get(name, object) == 5
 
 
 def test_a_stream_misses_nothing_when_the_leader_dies(system, d, tmp_path):

@@ -77,7 +77,7 @@ def test_they_outlast_the_default_deadline_and_the_leader(system, tmp_path):
         endless = [durable.submit(name, str(tmp_path)) for name in ("by_flag", "isolated", "on_loop")]
         waiting = durable.submit("comes_back", 15)
         assert d.call("comes_back", 4)[0] == 2
-        until("all have begun", lambda: all(d.state.get(run.id, default=None) for run in endless))
+        until("all have begun", lambda: all(d.state.get(run.id, object, default=None) for run in endless))
         until("it waits in the ledger", lambda: waiting.status()["phase"] in ("waiting", "done"))
         system.crash("leader")
         attempt, time = despite_outages(lambda: waiting.value(120))
@@ -85,4 +85,4 @@ def test_they_outlast_the_default_deadline_and_the_leader(system, tmp_path):
         assert time >= waiting.status()["start"] + 15
         (tmp_path / "go").touch()
         assert [run.value(60) for run in endless] == [1, 1, 1]
-        assert [d.state.get("count/4"), d.state.get("count/15")] == [1, 1]
+        assert [d.state.get("count/4", object), d.state.get("count/15", object)] == [1, 1]

@@ -35,7 +35,7 @@ def project(tmp_path, monkeypatch):
 def test_declared_queues_apply_but_schedules_do_not():
     with local_client() as d:
         assert d.call(queued) == pytest.approx(60 * INTERVAL_FACTOR, abs=0.1)
-        assert d.state.get("n") == 2
+        assert d.state.get("n", object) == 2
 
 
 @pytest.mark.parametrize(("target", "expected"), [(count, "41"), (queued, "42")])

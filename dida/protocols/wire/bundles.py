@@ -21,7 +21,11 @@ from dida.protocols.wire.deployments import MAX_BUNDLE, PART_BYTES
 MAX_UNPACKED_BYTES = 50 * 2**20
 MAX_FILES = 5000
 RULES_FILE = ".dida-defaults"
-"""The file that stamps the bundle of an operators folder with `RULES`. An application has its stamp in `APP_FILE`."""
+"""The file that stamps a bundle with the ledger format whose rules apply to its code.
+
+Before format 9, it has `RULES`, and only an operators folder has it. An application has that stamp in `APP_FILE`.
+"""
+STAMP = b"9"
 
 
 def version_of(bundle: bytes) -> str:
@@ -65,8 +69,9 @@ def stamped(files: Mapping[str, bytes]) -> dict[str, bytes]:
 
     Raises BadRequest if the application's settings are invalid.
     """
+    files = {**files, RULES_FILE: STAMP}
     if app_in(files) is None:
-        return {**files, RULES_FILE: RULES.encode()}
+        return files
     settings = decoding.decode(files[APP_FILE], type=dict[str, Any])
     return {**files, APP_FILE: msgspec.json.encode(settings | {"defaults": RULES})}
 

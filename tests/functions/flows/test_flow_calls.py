@@ -236,7 +236,7 @@ def test_a_call_may_be_awaited_later(dida_client):
 def test_an_error_of_the_storage_keeps_its_type(dida_client):
     @dida.operator
     def look(ctx: dida.Context):
-        return ctx.state.get("missing")
+        return ctx.state.get("missing", object)
 
     @dida.flow
     async def catching(flow):
