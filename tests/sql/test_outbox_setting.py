@@ -12,7 +12,7 @@ from django.test import override_settings, testcases
 
 from dida.celery.definition import offer_to_test
 from dida.client.sending import shared
-from dida.errors import InvalidValue, UserError
+from dida.errors import InvalidValue
 from dida.testing import local_client
 from tests.sql.support import outbox_setting
 from tests.sql.support.sending import unsent
@@ -166,14 +166,12 @@ def test_a_testcase_needs_no_test_client_since_it_never_commits(db, echo, task, 
 
 
 @on_sqlite
-def test_a_row_that_could_commit_is_refused_without_a_test_client(db, task, guarded):
+def test_a_row_that_could_commit_is_stored_as_sent_without_a_test_client(db, task, guarded):
     async def view():  # its row takes another thread's connection, which is outside the test's transaction
         task.enqueue("Ada")
 
     with transaction.atomic():
-        with pytest.raises(UserError, match="would use your real system"):
-            task.enqueue("Ada")
-        assert not unsent(db)
-    with in_a_testcase(), pytest.raises(UserError, match="would use your real system"):
+        task.enqueue("Ada")
+    with in_a_testcase():
         asyncio.run(view())
-    assert not unsent(db)
+    assert not unsent(db) and db.rows("SELECT count(*) FROM dida_outbox") == [(2,)]

@@ -135,12 +135,12 @@ def test_a_key_from_the_applications_own_outbox_is_an_ordinary_key():
             keyed.submit(length, "b")
 
 
-def test_a_test_without_a_test_client_cannot_commit_a_row(site, db, monkeypatch):
+def test_a_test_without_a_test_client_stores_its_row_as_sent(site, db, monkeypatch):
     monkeypatch.setattr("dida.client.connections.under_test.session.connect", "test")
 
     def send():
-        with db.begin(), pytest.raises(UserError, match="cannot send length, because this test would use your real"):
+        with db.begin():
             db.submit(length, "a")
 
     site.call(send)
-    assert not unsent(db)
+    assert not unsent(db) and db.rows("SELECT count(*) FROM dida_outbox") == [(1,)]

@@ -339,6 +339,7 @@ def test_a_call_of_a_waiting_flow_is_redone_after_a_preview(system, visit, page_
         page.get_by_label("Choose all").check()
     button(page, "Redo calls…" if page_name == "run" else "Redo chosen runs (1)").click()
     page.get_by_label("Tasks to redo").fill("restock")
+    page.get_by_label("Count the time that has passed").check()
     page.get_by_role("dialog").get_by_role("button", name="Check").click()
     expect(page.get_by_role("dialog")).to_contain_text("Redone: restock (1 call)")
     assert not any(each.get("before_retry") for each in run.children().children)

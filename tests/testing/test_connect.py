@@ -222,13 +222,16 @@ def test_a_test_client_is_reached_without_pytest(monkeypatch):
     [
         lambda: stock.enqueue(),
         lambda: asyncio.run(stock.aenqueue()),
-        lambda: row_for(envelope_for("", "stock", {})),
     ],
-    ids=["enqueue", "aenqueue", "outbox"],
+    ids=["enqueue", "aenqueue"],
 )
 def test_no_send_reaches_the_system_of_dida_url(setting, send):
     with pytest.raises(UserError, match="this test would use your real system"):
         send()
+
+
+def test_an_outbox_row_is_stored_as_sent(setting):
+    assert row_for(envelope_for("", "stock", {}))["sent_at"] is not None
 
 
 def test_the_asyncio_client_works_with_background_tasks(dida_client, setting):
@@ -245,7 +248,7 @@ def test_the_asyncio_client_works_with_background_tasks(dida_client, setting):
 
 
 @pytest.mark.parametrize("is_in_code", [False, True])
-def test_celery_reaches_only_an_address_in_the_code(setting, monkeypatch, is_in_code):
+def test_celery_reaches_no_address_from_its_settings(setting, monkeypatch, is_in_code):
     def refuse(destination):
         raise RealSystemReached
 
@@ -254,5 +257,5 @@ def test_celery_reaches_only_an_address_in_the_code(setting, monkeypatch, is_in_
         monkeypatch.setenv("CELERY_BROKER_URL", f"dida://{URL}")
     with Celery(broker=f"dida://{URL}", set_as_current=False, fixups=[]) as app:
         app.conf.update(broker_transport="dida.celery:Transport", task_publish_retry=False)
-        with pytest.raises(RealSystemReached if is_in_code else OperationalError):
+        with pytest.raises(OperationalError, match="would use your real system"):
             app.send_task("anything")
