@@ -1,5 +1,7 @@
 """The result backend, and the ledger's rows beneath it."""
 
+from types import SimpleNamespace
+
 import pytest
 from celery import Celery, chord, group
 from celery.app.task import Context
@@ -7,6 +9,8 @@ from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import OperationalError
 
+from dida.base.step_variables import current_attempt
+from dida.errors import Unavailable
 from dida.protocols.wire.results import PutResult
 from dida.scheduler.ledger.ended import results
 from dida.scheduler.ledger.store.rows import StoredResult
@@ -64,6 +68,24 @@ def test_a_large_result_goes_to_the_blob_store(d, app, serializer):
     app.backend.mark_as_done("id", "é" * 2_000_000)
     assert app.AsyncResult("id").get() == "é" * 2_000_000
     assert [kind for kind, _ in d.system.durable.ledger.table.blobs] == [StoredResult]
+
+
+@pytest.mark.parametrize(("size", "blobs"), [(16_000, 0), (17_000, 1)])
+def test_a_result_of_over_16_kib_goes_there_too(d, app, size, blobs):
+    app.backend.mark_as_done("id", "x" * size)
+    assert (app.AsyncResult("id").get(), len(d.system.durable.ledger.table.blobs)) == ("x" * size, blobs)
+
+
+def test_a_cancelled_task_stops_waiting_for_a_result(d, app, monkeypatch):
+    polls = []
+    monkeypatch.setattr(type(app.backend.store), "changes", lambda *call: polls.append(call) or {})
+    token = current_attempt.set(SimpleNamespace(is_interrupted=True, is_closed=False))
+    try:
+        with pytest.raises(Unavailable, match="waits no longer"):
+            app.AsyncResult("never").get(timeout=1)
+    finally:
+        current_attempt.reset(token)
+    assert len(polls) == 1
 
 
 def test_a_group_is_saved(app, echo):
