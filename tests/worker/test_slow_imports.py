@@ -211,6 +211,26 @@ class Inspections:
         Deferred.fromCoroutine(inspection).addBoth(self.outcomes.append)
 
 
+def test_old_versions_take_turns_and_stay_for_their_work(site):
+    store = bundles.Bundles(site.clock, None, site.runners._settings, "", (), str, 1, ("w1", ""), ".")
+    codes, loads = [f"v{number}" for number in range(2 * bundles.MAX_LIVE_VERSIONS + 1)], []
+
+    async def use(code):
+        version = store.enter(code)
+        is_loaded = version.admitted
+        try:
+            await store._await_room(code, version, 0.0)
+            loads.extend([code] * (not is_loaded))
+        finally:
+            store.leave(version)
+
+    for _ in range(int(2 * bundles.MIN_STAY_SECONDS) + 3):  # every version has work in every second
+        for code in codes:
+            Deferred.fromCoroutine(use(code)).addErrback(lambda failure: failure.trap(bundles.CodeLacking))
+        site.clock.advance(1)
+    assert set(loads) == set(codes) and len(loads) <= 3 * bundles.MAX_LIVE_VERSIONS
+
+
 def test_the_check_of_a_deployment_goes_on_for_the_next_request(site):
     it = Inspections(site)
     it.ask()
