@@ -238,7 +238,7 @@ def test_a_database_that_is_left_behind_is_named_even_if_git_ignores_it(tmp_path
     with closing(sqlite3.connect(tmp_path / "instance/n.db")) as database:
         database.execute("create table t (c)")
     shipped(tmp_path, warnings := [])
-    assert warnings[-1].startswith("tasks will not see the SQLite data in instance/n.db,")
+    assert warnings[-1].startswith("the SQLite data in instance/n.db is not shipped,")
 
 
 @pytest.mark.parametrize("config", ["not toml", "[schedules.a.input]\napp = 1"])
