@@ -163,6 +163,8 @@ class QueueInfo(_Fields):
     paused: bool
     undeclared: bool | None
     """True while the queue starts no runs, because a run has created it implicitly and nobody has declared it."""
+    from_project: bool | None
+    """True if the queue has limits, and a project's `dida.toml` has configured it."""
     queued: int
     running: int
     oldest_wait: float
@@ -303,6 +305,8 @@ class DeploymentInfo(_Fields):
 
     The empty version stands for the workers' own code.
     """
+    staying_tasks: list[str] | None
+    """Likewise, up to 100 runs that wait for another attempt, and stay on their version until they are retried."""
     warning: str | None
     installers: dict[str, str] | None
     """The tool (uv or pip) that installed the requirements on each worker.

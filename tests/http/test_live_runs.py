@@ -212,6 +212,7 @@ def test_an_upgrade_names_the_flows_that_stay(http, cli, d):
     dry = cli("upgrade", "--all", "--dry-run")
     assert f"would upgrade  {fits.id} (tally): {old} -> {new}\n" in dry.stdout
     assert f"would stay     {diverges.id} (changing): it would diverge" in dry.stdout
+    assert f"this checks the deployment {new}, and not your working tree" in dry.stderr
     report = http.post("/upgrades", json={"dry_run": True}).json()["flows"]
     assert {each["run"]: each["upgraded"] for each in report} == {fits.id: True, diverges.id: False}
     assert (dry.exit_code, fits.status()["code"]) == (1, old)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from typing import Any
 
 from dida.errors import BadRequest, Unavailable
@@ -12,8 +12,10 @@ from dida.protocols.wire.deployments import MAX_PARTS, Deploy, Manifest
 from dida.protocols.wire.live import NEW_RULES
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.effects import Acknowledge, Deployed
-from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Rollout
+from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Postponed, Rollout
 
+MAX_STAYING_TASKS = 100
+"""The most runs that `Deployments.staying_tasks` names."""
 MAX_HISTORY = 10
 """The number of deployments that are remembered for rollbacks, including the current one."""
 MAX_KNOWN = 1000
@@ -154,6 +156,13 @@ class Deployments:
         The empty version stands for the workers' own code.
         """
         return {version: count for version, count in self._jobs.versions.flows.items() if version != self.current}
+
+    def staying_tasks(self) -> list[str]:
+        """Return the ids of some lone tasks that wait for another attempt, and cannot take the current version."""
+        jobs = self._jobs
+        waiting = (jobs.all[id] for id in self._table[Postponed] if id in jobs.all)
+        lone = (job for job in waiting if not job.parent and job.code != self.current and jobs.postponed.pending(job))
+        return list(islice((job.id for job in lone if jobs.next_code(job) is None), MAX_STAYING_TASKS))
 
     def amend(self, version: str, manifest: Manifest) -> None:
         """Replace a bundle's manifest with a more complete one from a later inspection of its code."""

@@ -93,6 +93,7 @@ class JobParts(ABC):
         """Jobs whose end is not committed yet."""
         operator_starts = Starts(environment.now() if self.all else -NEVER)  # an empty ledger has started nothing
         self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
+        self.labels.next_code = self.next_code
         self.retention = Retention(table, environment, self.packed, self.index)
         self.receipts = Receipts(table, environment, self.retention)
         self.crowding = Crowding(self.retention, environment, self.unsaved)
@@ -193,6 +194,21 @@ class JobParts(ABC):
         if name not in self.backlogs:
             raise BadRequest(NO_QUEUE.format(name), object={MISSING_QUEUE: name})
         return self.backlogs[name]
+
+    def next_code(self, job: Job) -> str | None:
+        """Return the version for the next attempt of a waiting task: its workflow's, or else the current one.
+
+        Return None if the run must stay, because the attempt has to repeat or settle what an earlier one has done.
+        """
+        is_waiting = self.postponed.pending(job) or (job.parent and job.phase == QUEUED and not job.began)
+        if not is_waiting or job.flow or job.undoing or len(job.operators) > 1:
+            return None
+        has_used_once = any("/\n" not in record.id for record in self.attempts.records_of(job.id))
+        if job.updates or has_used_once or job.settling or job.doubt:
+            return None
+        if not job.parent:
+            return self.code
+        return parent.code if (parent := self.all.get(job.parent)) else None
 
     def has_expected_error(self, job: Job) -> bool:
         """Return True if a job's failure is an expected error, and no failed compensation needs attention."""
