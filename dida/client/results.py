@@ -346,3 +346,5 @@ class UpgradeInfo(_Fields):
     to: str | None
     reason: str | None
     """Why the flow stays on its old code."""
+    staying_tasks: list[str] | None
+    """The ids of retrying calls that stay on the old code, because they have changed records or used `ctx.once`."""

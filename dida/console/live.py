@@ -42,4 +42,5 @@ def upgrade_line(result: Mapping[str, Any], dry_run: bool) -> str:
     if result.get("to") and result["to"] == result.get("from"):
         return printable(f"{'up to date':<14} {name}: {result['to']}")
     old, new = (result.get(end) or "the workers' folders" for end in ("from", "to"))
-    return printable(f"{'would upgrade' if dry_run else 'upgraded':<14} {name}: {old} -> {new}")
+    staying = f", except its retrying calls {', '.join(calls)}" if (calls := result.get("staying_tasks")) else ""
+    return printable(f"{'would upgrade' if dry_run else 'upgraded':<14} {name}: {old} -> {new}{staying}")

@@ -1,6 +1,7 @@
 """Fields that a class lacks stay with their own record, and older runs read and write as they did."""
 
 from typing import Annotated, Any
+from uuid import UUID
 
 import pydantic
 import pytest
@@ -23,7 +24,27 @@ class Basket(pydantic.BaseModel):
 def test_a_sorting_validator_gives_no_item_the_fields_of_another(dida_client):
     stored = {"items": [{"cents": 2, "tax": 2}, {"cents": 1, "tax": 1}]}
     items = updated(dida_client, stored, Basket, lambda old: old)["items"]
-    assert [item.get("tax", item["cents"]) for item in items] == [1, 2]
+    assert [item["tax"] for item in items] == [1, 2]
+
+
+def test_an_item_whose_text_a_validator_changes_keeps_its_fields(dida_client):
+    class Contact(pydantic.BaseModel, str_to_lower=True):
+        mail: str
+
+    stored = [{"mail": "Ada@x", "opt_out": True}, {"mail": "bob@x", "opt_out": False}]
+    assert [each["opt_out"] for each in updated(dida_client, stored, list[Contact], lambda old: old)] == [True, False]
+
+
+def test_an_object_that_moves_takes_its_fields_along(dida_client):
+    stored = {"x": {"cents": 1, "admin": True}, "y": {"cents": 2}}
+    swapped = updated(dida_client, stored, dict[str, Line], lambda old: {"x": old["y"], "y": old["x"]})
+    assert swapped == {"x": stored["y"], "y": stored["x"]}
+
+
+@pytest.mark.parametrize("kind", [dict[UUID, Item], pydantic.RootModel[dict[UUID, Item]]])
+def test_a_key_that_is_spelled_otherwise_is_no_unknown_field(dida_client, kind):
+    key, item = str(UUID(int=2**128 - 1)), {"cents": 1, "tax": 1}
+    assert updated(dida_client, {key.upper(): item}, kind, lambda old: old) == {key: item}
 
 
 class Card(pydantic.BaseModel):

@@ -28,8 +28,8 @@ def pay(ctx: dida.Context, how: str) -> str:
     return VERSION
 
 @dida.flow
-async def order(flow: dida.Flow) -> str:
-    return await flow.call(pay, "plain")
+async def order(flow: dida.Flow, how: str = "plain") -> str:
+    return await flow.call(pay, how)
 
 @dida.task(retries=0)
 def change(how: str, outside: str) -> str:
@@ -70,8 +70,9 @@ def test_a_rollback_reaches_the_retrying_tasks_that_have_done_nothing_yet(machin
     machine("deploy")
     with machine.connect() as d:
         runs = {how: d.options(durable=True).submit("pay", how) for how in ("plain", "asks", "writes", "once")}
-        flow = d.submit("order")
-        until("all have begun", lambda: all(run.status().get("code") for run in (*runs.values(), flow)))
+        flow, stuck = d.submit("order"), d.submit("order", "writes")
+        until("all have begun", lambda: all(run.status().get("code") for run in (*runs.values(), flow, stuck)))
+        until("the last call has begun", lambda: any(each.get("began") for each in stuck.children().children))
         d.pause_queue("default")
         until("all wait", lambda: not next(each for each in d.queues() if each.name == "default").executing)
 
@@ -83,6 +84,7 @@ def test_a_rollback_reaches_the_retrying_tasks_that_have_done_nothing_yet(machin
         assert [run.status().state for run in (runs["writes"], runs["once"], flow)] == ["going on"] * 3
         d.upgrade(flow.id)
         assert flow.value(60) == "good"
+        assert "except its retrying calls r0-" in machine(f"upgrade {stuck.id}")
 
     write(machine.folder, {"dida.toml": SETTINGS})
     assert "these queues are not in dida.toml, but keep their limits: mail" in machine.run("deploy")[1]

@@ -2,6 +2,7 @@
 
 import sys
 from contextvars import copy_context
+from importlib import import_module
 from threading import Event
 
 import pytest
@@ -26,6 +27,23 @@ def test_a_task_cannot_move_a_file_into_its_deployment(hooks, tmp_path):
     task.run(hook, "os.rename", (tmp_path / "draft", tmp_path / "report", -1, -1))
     with pytest.raises(OSError, match="temporary copy"):
         task.run(hook, "os.rename", (tmp_path / "draft", tmp_path / "code/report", -1, -1))
+    with pytest.raises(OSError, match="temporary copy"):
+        task.run(hook, "shutil.rmtree", (tmp_path / "code", None))
+
+
+def test_an_import_and_harmless_removals_are_not_refused(hooks, tmp_path, monkeypatch):
+    refuse_changes(str(tmp_path))
+    (hook,), task = hooks, copy_context()
+    task.run(current_run.set, "run")
+    (tmp_path / "opens_a_log.py").write_text("import os, sys\nsys.hook('open', (__file__, 'a', os.O_WRONLY))")
+    monkeypatch.setattr(sys, "hook", hook, raising=False)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    task.run(import_module, "opens_a_log")
+    task.run(hook, "os.remove", ("absent", -1))
+    task.run(hook, "os.remove", ("opens_a_log.py", 7))
+    with pytest.raises(OSError, match="temporary copy"):
+        task.run(hook, "os.remove", ("opens_a_log.py", -1))
 
 
 @pytest.mark.parametrize(("stamp", "is_old"), [(None, True), (RULES.encode(), True), (STAMP, False)])

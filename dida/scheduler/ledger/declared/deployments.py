@@ -12,7 +12,7 @@ from dida.protocols.wire.deployments import MAX_PARTS, Deploy, Manifest
 from dida.protocols.wire.live import NEW_RULES
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.effects import Acknowledge, Deployed
-from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Postponed, Rollout
+from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Job, Postponed, Rollout
 
 MAX_STAYING_TASKS = 100
 """The most runs that `Deployments.staying_tasks` names."""
@@ -157,12 +157,15 @@ class Deployments:
         """
         return {version: count for version, count in self._jobs.versions.flows.items() if version != self.current}
 
-    def staying_tasks(self) -> list[str]:
-        """Return the ids of some lone tasks that wait for another attempt, and cannot take the current version."""
+    def staying_tasks(self, parent: Job | None = None) -> list[str]:
+        """Return the ids of some retrying tasks that cannot take the current version: lone ones, or a flow's calls."""
         jobs = self._jobs
-        waiting = (jobs.all[id] for id in self._table[Postponed] if id in jobs.all)
-        lone = (job for job in waiting if not job.parent and job.code != self.current and jobs.postponed.pending(job))
-        return list(islice((job.id for job in lone if jobs.next_code(job) is None), MAX_STAYING_TASKS))
+        if parent is None:
+            runs = [job for id in self._table[Postponed] if (job := jobs.all.get(id)) and not job.parent]
+        else:
+            runs = [job for job in jobs.families.children_of(parent) if jobs.postponed.latest(job)]
+        staying = (job.id for job in runs if job.code != self.current and jobs.must_stay(job))
+        return list(islice(staying, MAX_STAYING_TASKS))
 
     def amend(self, version: str, manifest: Manifest) -> None:
         """Replace a bundle's manifest with a more complete one from a later inspection of its code."""

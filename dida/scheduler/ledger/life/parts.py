@@ -195,16 +195,19 @@ class JobParts(ABC):
             raise BadRequest(NO_QUEUE.format(name), object={MISSING_QUEUE: name})
         return self.backlogs[name]
 
+    def must_stay(self, job: Job) -> bool:
+        """Return True if a run's next attempt needs the same code, as to repeat or settle an earlier one's work."""
+        has_used_once = any("/\n" not in record.id for record in self.attempts.records_of(job.id))
+        has_begun_work = job.updates or has_used_once or job.settling or job.doubt
+        return bool(has_begun_work or job.flow or job.undoing or len(job.operators) > 1)
+
     def next_code(self, job: Job) -> str | None:
         """Return the version for the next attempt of a waiting task: its workflow's, or else the current one.
 
-        Return None if the run must stay, because the attempt has to repeat or settle what an earlier one has done.
+        Return None if the run is not waiting, or `must_stay`.
         """
         is_waiting = self.postponed.pending(job) or (job.parent and job.phase == QUEUED and not job.began)
-        if not is_waiting or job.flow or job.undoing or len(job.operators) > 1:
-            return None
-        has_used_once = any("/\n" not in record.id for record in self.attempts.records_of(job.id))
-        if job.updates or has_used_once or job.settling or job.doubt:
+        if not is_waiting or self.must_stay(job):
             return None
         if not job.parent:
             return self.code
