@@ -36,7 +36,7 @@ def project(folder, files=None, config=CONFIG):
 def shipped(folder, warnings=None):
     """Return the names beside those that every project has."""
     found = unpack(bundle_of(folder, ([] if warnings is None else warnings).append))
-    return set(found) - {APP_FILE, "dida.toml", "shop/tasks.py"}
+    return set(found) - {APP_FILE, RULES_FILE, "dida.toml", "shop/tasks.py"}
 
 
 NAMES = st.sampled_from(["a", "b", "a.log", "b c", "#a", "!a"])

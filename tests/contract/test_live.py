@@ -83,7 +83,7 @@ def misuse(ctx, how: str) -> None:
     if how == "twice":
         ctx.once("a", int), ctx.once("a", int)
     elif how == "state":
-        ctx.once("a", ctx.state.get, "key", default=0)
+        ctx.once("a", ctx.state.get, "key", int, default=0)
     elif how == "changed":
         ctx.once("a", lambda: Item("x", 1))
     elif how == "large":
