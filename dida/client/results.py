@@ -161,6 +161,10 @@ class QueueInfo(_Fields):
     on: str | None
     """The label that a worker needs to execute the queue's runs."""
     paused: bool
+    held_by: str | None
+    """The run that holds the queue with `dida.Retry`. If several do, it is the one whose hold ends last."""
+    held_until: float | None
+    """The Unix time at which the hold ends."""
     undeclared: bool | None
     """True while the queue starts no runs, because a run has created it implicitly and nobody has declared it."""
     from_project: bool | None

@@ -55,7 +55,7 @@ export function inProgress(signal, onCounted) {
     totals.push(["queued", queued - delayed], ["queued", delayed, "scheduled"]);
     return [
       queues.filter((it) => (it.paused && it.due) || it.late > LONG_WAIT).sort((a, b) => b.late - a.late).slice(0, SHOWN).map((it) =>
-        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.due, "run")}.`, it.late > 0 && ` The oldest has waited ${took(1000 * it.late)}.`)),
+        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : it.held_by ? "held" : "backed up"} with ${plural(it.due, "run")}.`, it.late > 0 && ` The oldest has waited ${took(1000 * it.late)}.`)),
       schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
       schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",

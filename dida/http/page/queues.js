@@ -1,10 +1,10 @@
 // Queues: their scheduled, due and running runs, and their limits.
 import { action, confirmed, roleHint } from "./actions.js";
 import { get, path, set } from "./api.js";
-import { count, plural, took } from "./format.js";
+import { count, plural, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
 import { polled } from "./poll.js";
-import { runsLink, state, table } from "./ui.js";
+import { note, runLink, runsLink, state, table } from "./ui.js";
 
 export default function queues(main, { signal }) {
   main.append(polled(signal, 1000, async () => [
@@ -24,10 +24,17 @@ function row(queue) {
   const { name, concurrency, rate, per_key: perKey, per_key_rate: perKeyRate } = queue;
   const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && pace(rate), perKey && `${perKey} per key`,
     perKeyRate && `${pace(perKeyRate)} per key`, queue.fair && "fair", queue.on && `on ${queue.on}`];
-  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"),
+  return [runsLink({ queue: name }, name), [state(queue.paused ? "paused" : queue.held_by ? "held" : queue.undeclared ? "waiting" : "active"),
+    queue.held_by && note("held by ", runLink(queue.held_by), ` until ${time(queue.held_until)}`)],
     count(queue.scheduled), count(queue.due), count(queue.executing),
     took(1000 * queue.late || null), limits.filter(Boolean).join(", ") || "none",
-    [pauseButton("queue", queue), action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
+    [pauseButton("queue", queue), queue.held_by && !queue.paused && action("Lift hold", "admin", () => lift(name), { "aria-label": `Lift hold: ${name}` }),
+      action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
+}
+
+async function lift(name) {
+  await set(path`v1/queues/${name}/resume`);
+  return `Resumed queue ${name}.`;
 }
 
 async function purge({ name, queued }) {

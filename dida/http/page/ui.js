@@ -2,7 +2,7 @@
 import { ROOT, path, search } from "./api.js";
 import { h } from "./dom.js";
 
-const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", draining: "↘", "timed out": "◷" };
+const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", held: "‖", draining: "↘", "timed out": "◷" };
 
 export const stateClass = (name) => (name === "timed out" ? "timed-out" : name);
 /** A state, told apart by shape and word as well as by colour. */

@@ -33,6 +33,8 @@ class WaitKind(StrEnum):
     """The attempt has failed, and the step has a retry left."""
     REQUESTED = "requested"
     """The step has asked for another attempt at a time of its choice, as with `dida.Retry`."""
+    HOLDING = "holding"
+    """The step has asked for another attempt at a time of its choice, and its queue starts no run until then."""
     DATABASE = "database"
     """An SQL step cannot tell whether it has committed until its database answers."""
     IMPORT = "import"

@@ -92,7 +92,7 @@ def waiter_notes(ledger: Ledger, now: float) -> list[str]:
 def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlog]:
     load = QueueLoad(ledger.jobs, ledger.turns)
     for backlog in load.busy():
-        if backlog.settings.paused or now < backlog.last_end + limit:
+        if backlog.is_stopped or now < backlog.last_end + limit:
             continue
         if load.figures(backlog)["late"] >= limit:
             yield backlog

@@ -35,6 +35,8 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
         ("queue_paused", "paused", "1 if the queue is paused."),
     ):
         yield Metric(name, text, [({"queue": queue["name"]}, float(queue[field_name])) for queue in queues])
+    held = [({"queue": queue["name"]}, int("held_by" in queue)) for queue in queues]
+    yield Metric("queue_held", "1 if a run holds the queue until its next attempt.", held)
     schedules = [({"schedule": each["name"]}, each) for each in ledger.schedules.listing()]
     skipped = [(labels, each["skipped"]) for labels, each in schedules]
     yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)

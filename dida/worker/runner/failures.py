@@ -14,7 +14,7 @@ from dida.errors import Unavailable
 from dida.functions.definition import Definition, is_final
 from dida.functions.expected import is_expected, wants_retry
 from dida.functions.output import NotAnOutput
-from dida.functions.retry import Continue, Unsettled, requested_wait
+from dida.functions.retry import Continue, Unsettled, requested_wait, requests_hold
 from dida.functions.texts import RETRY_REQUESTED, raised
 from dida.protocols.shortage import Lacking
 from dida.protocols.wire.reasons import WaitKind
@@ -81,7 +81,8 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
         return Failed(problem.why, retry_after=problem.after, wait_kind=WaitKind.DATABASE)
     wait = requested_wait(problem)
     if wait is not None:
-        return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait, wait_kind=WaitKind.REQUESTED)
+        kind = WaitKind.HOLDING if requests_hold(problem) else WaitKind.REQUESTED
+        return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait, wait_kind=kind)
     if isinstance(problem, NotAnOutput | UnawaitedCalls):
         return Failed(str(problem), kind=FailureKind.INVALID_OUTPUT)
     if isinstance(problem, Lacking):

@@ -21,7 +21,7 @@ from dida.protocols.wire.failed_attempts import joined
 from dida.protocols.wire.flows import Turned
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.journal import outcome_of
-from dida.protocols.wire.live import NEW_RULES
+from dida.protocols.wire.live import FORMAT_9, NEW_RULES, needs_format_9
 from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
 from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import Assignment, Step
@@ -552,7 +552,13 @@ class StepExecutions:
         ledger.depend(run.after)
         wait = Postponed(job.id, until, asked.error, asked.runners_lost, since, kind=asked.kind)
         earlier = ledger.jobs.postponed.latest(job)
-        wait.input = earlier.input if earlier else None
+        if earlier is not None:
+            wait.input, wait.holding_since = earlier.input, earlier.holding_since
+        if wait.kind == WaitKind.HOLDING and ledger.jobs.format < FORMAT_9:
+            wait.kind = WaitKind.REQUESTED
+            ledger.jobs.warn(job, [f"its queue was not held: {needs_format_9('hold=True')}"])
+        elif wait.kind == WaitKind.HOLDING:
+            wait.holding_since = wait.holding_since or since
         if asked.continuation:
             wait.input = asked.continuation.input
             ledger.jobs.attempts.forget(job)
