@@ -116,6 +116,8 @@ class RunStatus(_Fields):
     That run may be using another record, which a step further ahead in the line needs.
     """
     unique: str | None
+    batch: int | None
+    """The most items that the run collects, if it is a batch."""
     tags: dict[str, str] | None
     archived: bool | None
     cut: bool | None

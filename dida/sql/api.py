@@ -67,8 +67,8 @@ class ApplicationDatabase(Database):
     def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
         """Return a sender whose `submit` applies these run options.
 
-        They are the same as for a client, except that `key`, `unique`, `debounce`, `max_wait`, `wait_parked` and
-        `durable=False` raise `BadRequest`.
+        They are the same as for a client, except that `key`, `unique`, `debounce`, `max_wait`, `batch`,
+        `wait_parked` and `durable=False` raise `BadRequest`.
         """
         return Sender(self.send, None, {}).options(**options)
 

@@ -70,7 +70,7 @@ async def submits(flow: dida.Flow) -> None:
     ],
 )
 def test_a_refusal_applies_to_new_runs_only(d, monkeypatch, format, task, keywords, advice):
-    monkeypatch.setattr(kinds, "MAX_DESCRIPTION_BYTES", 1)
+    monkeypatch.setattr(kinds, "MAX_KINDS_BYTES", 1)
     offer_operators(d, [clean_up, reads_untyped, meetings, submits])
     with accepted_under(d, format):
         run = d.options(durable=True).submit(task, **keywords)
@@ -95,7 +95,7 @@ def test_too_many_zones_are_refused_before_they_are_sent(d, monkeypatch):
     def count(times: list[datetime]) -> int:
         return len(times)
 
-    monkeypatch.setattr(kinds, "MAX_DESCRIPTION_BYTES", 1)
+    monkeypatch.setattr(kinds, "MAX_KINDS_BYTES", 1)
     with pytest.raises(dida.InvalidValue, match="times in UTC"):
         count.enqueue(meetings())
 

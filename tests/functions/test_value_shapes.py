@@ -263,7 +263,7 @@ def test_once_warns_if_its_result_has_too_many_unset_fields(dida_client, monkeyp
     def greet(ctx: dida.Context) -> str:
         return ctx.once("user", fetch).name
 
-    monkeypatch.setattr(unset_fields, "MAX_DESCRIPTION_BYTES", 0)
+    monkeypatch.setattr(unset_fields, "MAX_UNSET_BYTES", 0)
     assert "smaller batches" in greet.enqueue().outcome().reason
 
 

@@ -64,7 +64,8 @@ class Enqueuer(Generic[F_co]):
 
         Repeating a call with the same ``key`` returns the same run, as long as the scheduler remembers the key. With
         other arguments, it raises `IdInUse`. Repeating a ``unique`` key returns the same run only while that run is
-        unfinished, and ``debounce`` and ``max_wait`` postpone its start.
+        unfinished, and ``debounce`` and ``max_wait`` postpone its start. With ``batch``, the waiting run collects the
+        items of each call's last argument, which is a list.
 
         In a Django transaction, `enqueue` waits for the commit. With ``enqueue_on_commit=False`` it sends at once, so
         the task runs even after a rollback.

@@ -64,6 +64,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     reason_parts: ReasonParts | None = None
     warnings: tuple[str, ...] = ()
     unique: str = ""
+    batch: int = 0
     compensated: bool = False
     """True if the run has ended and all its undo calls have succeeded. It can then never be retried."""
     stage: str = ""
