@@ -34,6 +34,7 @@ from benchmarks.operations.own_cost import own_cost
 from benchmarks.operations.secured import tls
 from benchmarks.scheduler.busy import busy_queues, cancel
 from benchmarks.scheduler.calls import calls
+from benchmarks.scheduler.customers import batches, schedules
 from benchmarks.scheduler.history import history, on_call
 from benchmarks.scheduler.keys import keys
 from benchmarks.scheduler.leader import scale
@@ -379,6 +380,8 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "task": task,
     "backlog": ledger.backlog,
     "keys": keys,
+    "schedules": schedules,
+    "batches": batches,
     "native": native,
     "values": values,
     "fan-out": fan_out,

@@ -28,7 +28,7 @@ groups:
           summary: "no scheduler is leading, so no run can start: check the schedulers and storage with dida status"
       # A scheduler of 0.4.0 has only the second metric.
       - alert: QueueAgeHigh
-        expr: max by (queue) ((dida_queue_late_seconds or dida_queue_oldest_wait_seconds) unless dida_queue_paused == 1) > 300
+        expr: max by (queue) ((dida_queue_late_seconds or dida_queue_oldest_wait_seconds) unless dida_queue_paused == 1 unless dida_queue_held == 1) > 300
         for: 5m
         annotations:
           summary: "a run has waited {{ $value | humanizeDuration }} in queue {{ $labels.queue }}: add workers, or raise its limits"

@@ -48,6 +48,8 @@ class Metric(NamedTuple):
     values: Iterable[tuple[Labels, float | Durations]]
     counter: bool = False
     """True for a counter, whose value never decreases."""
+    is_reused: bool = False
+    """True if the node yields this very object until its values change, so that its text can be cached."""
 
 
 def gauge(name: str, about: str, value: float) -> Metric:

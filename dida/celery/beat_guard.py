@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 
 from dida.celery.client import SCHEME, broker_of, connected
 from dida.celery.outbox import Beat
+from dida.client.lowlevel import declared_schedules
 from dida.errors import UserError
 from dida.machine.project.files import CONFIG
 from dida.protocols.wire.periodic import application_of
@@ -72,7 +73,7 @@ def _is_set_in_system(app: Any) -> bool:
     result is False.
     """
     with suppress(OperationalError, UserError), connected(broker_of(app), "look for periodic tasks") as client:
-        return any(application_of(each.declared_by) in sys.modules for each in client.schedules())
+        return any(application_of(each.declared_by) in sys.modules for each in declared_schedules(client))
     return False
 
 

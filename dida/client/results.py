@@ -203,6 +203,7 @@ class ScheduleInfo(_Fields):
     overlap: str
     catch_up: str
     queue: str
+    queue_key: str | None
     tags: dict[str, str] | None
     paused: bool
     next: list[str]
@@ -222,6 +223,8 @@ class ScheduleInfo(_Fields):
     run_deadline: float | None
     manual: bool | None
     """True if the schedule was created by hand, and no `dida.toml` or application has declared it since."""
+    by_runner: bool | None
+    """True if a runner has created the schedule, so that runners may manage it."""
     declared_by: str | None
     """Where the schedule was last declared: a `dida.toml` as HOST:PATH, or the application of a periodic task.
 

@@ -97,6 +97,10 @@ class AccountVisit(Visit):
             return "an unidentified connection, such as one that closed before its reply"
         return f"the account {self._account}"
 
+    @property
+    def _may_relay(self) -> bool:
+        return Permission.NODE in self.granted
+
     def refusal(self, request: Request) -> Error | None:
         needed = request.permission
         if needed in self.granted:

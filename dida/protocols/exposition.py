@@ -64,17 +64,16 @@ def _process() -> Any:
 
 
 def _exposed(metrics: Iterable[Metric]) -> bytes:
-    """Return metrics in Prometheus' text format, with those of the process."""
+    """Return metrics in Prometheus' text format."""
     from prometheus_client import CollectorRegistry, generate_latest
 
     class Collector:
         def collect(self) -> Iterator[Family]:
             yield from _families(metrics)
-            yield from _families([_BUILD])
 
     registry = CollectorRegistry(auto_describe=False)
     registry.register(Collector())
-    return generate_latest(registry) + generate_latest(_process())
+    return generate_latest(registry)
 
 
 _BUILD = Metric("build_info", "Running version.", [({"version": __version__, "python": platform.python_version()}, 1)])
@@ -90,6 +89,8 @@ class Exposition:
         self._reactor = reactor
         self._read = read
         self._late = Durations()
+        self._texts: dict[str, tuple[Metric, bytes]] = {}
+        """The latest object and text of each metric that `is_reused`."""
         self._due = 0.0
         self._looked = 0.0
         self._cpu_time = 0.0
@@ -119,9 +120,19 @@ class Exposition:
 
     def text(self) -> bytes:
         """Return the metrics in Prometheus' text format."""
+        from prometheus_client import generate_latest
+
         late = Metric("reactor_turn_seconds", "Event loop lag.", [({}, self._late)])
         metrics = [*self._read(), late]
         if (mine := tls.mine()) is not None:
             about = "When the node's certificate expires."
             metrics.append(gauge("certificate_expiry_timestamp_seconds", about, mine.ends.timestamp()))
-        return _exposed(metrics)
+        fresh = _exposed([*(each for each in metrics if not each.is_reused), _BUILD])
+        reused = (self._cached_text(each) for each in metrics if each.is_reused)
+        return b"".join([fresh, *reused, generate_latest(_process())])
+
+    def _cached_text(self, metric: Metric) -> bytes:
+        known = self._texts.get(metric.name)
+        if known is None or known[0] is not metric:
+            known = self._texts[metric.name] = metric, _exposed([metric])
+        return known[1]

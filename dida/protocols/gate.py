@@ -56,6 +56,11 @@ class Caller(NamedTuple):
     It is empty for root and for DIDA's own account, and `EVERYBODY` if the account is unknown.
     """
 
+    def form_of(self, request: Request) -> Request:
+        """Return the request that a gateway sends for this client, since nodes see only the gateway's role."""
+        is_limited = Permission.RUNNER in self.granted and Permission.ADMIN not in self.granted
+        return request.for_runner() if is_limited else request
+
 
 def is_revoked(key: str) -> bool:
     """Return True for the hash of a key whose machine has been removed from the cluster."""
@@ -220,6 +225,15 @@ class Visit:
     @property
     def _kind(self) -> str:
         return self.identity.kind if self.identity is not None else ""
+
+    @property
+    def is_limited(self) -> bool:
+        """True if the client is a runner in its own right: no admin, and no node that passes on admins' requests."""
+        return Permission.RUNNER in self.granted and Permission.ADMIN not in self.granted and not self._may_relay
+
+    @property
+    def _may_relay(self) -> bool:
+        return self._kind in ("scheduler", "http")
 
     def refusal(self, request: Request) -> Error | None:
         """Return the `forbidden` error for a request that this client may not make, or None if it is allowed."""

@@ -33,7 +33,7 @@ def follow(reader, page):
             reader.place.shell("python .typed.py")
         elif block.name.startswith(("bank/", "settings.py")):
             continue  # these belong to a Django project, which has a test of its own
-        elif block.language == "toml" and page.stem == "queues":
+        elif block.language == "toml" and page.stem in ("queues", "apis"):
             with (reader.place.folder / "dida.toml").open("a") as settings:
                 settings.write(f"\n{block.text}")
         else:
@@ -48,6 +48,7 @@ def follow(reader, page):
         "workflows state testing",
         "failures troubleshooting operations sql",
         "bad-deploy",
+        "apis",
     ],
 )
 def test_the_pages_of_the_first_project(pages, tmp_path):

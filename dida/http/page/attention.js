@@ -4,7 +4,7 @@ import { callOf } from "./calls.js";
 import { h } from "./dom.js";
 import { cause, count, elapsed, isPausing, phaseOf, plural, took } from "./format.js";
 import { polled } from "./poll.js";
-import { link, note, runLink, runsLink, section, state, table } from "./ui.js";
+import { link, note, runLink, runsLink, scheduleLink, section, state, table } from "./ui.js";
 
 const PHASES = ["parked", "compensating", "waiting", "running"];
 const SAMPLE = 200; // runs of each phase
@@ -35,7 +35,7 @@ export function inProgress(signal, onCounted) {
   }
 
   return polled(signal, 3000, async () => {
-    const [{ queues }, { schedules }, newestQueued, ...samples] = await Promise.all([get("v1/queues", signal), get("v1/schedules", signal), sample("queued"), ...PHASES.map((phase) => sample(phase))]);
+    const [{ queues }, { schedules }, newestQueued, ...samples] = await Promise.all([get("v1/queues", signal), get("v1/schedules?only=troubled&limit=100", signal), sample("queued"), ...PHASES.map((phase) => sample(phase))]);
     const flows = samples[PHASES.indexOf("waiting")].length < SAMPLE ? [] : await waitingFlows();
     const urgency = (run) => [run.reason, run.last_error, true].findIndex(Boolean);
     const runs = [...new Map([...samples.flat(), ...flows].map((run) => [run.run, run])).values()].sort((a, b) => urgency(a) - urgency(b) || a.start - b.start);
@@ -56,8 +56,8 @@ export function inProgress(signal, onCounted) {
     return [
       queues.filter((it) => (it.paused && it.due) || it.late > LONG_WAIT).sort((a, b) => b.late - a.late).slice(0, SHOWN).map((it) =>
         warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : it.held_by ? "held" : "backed up"} with ${plural(it.due, "run")}.`, it.late > 0 && ` The oldest has waited ${took(1000 * it.late)}.`)),
-      schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
-      schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
+      schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", scheduleLink(it.name), ` cannot start runs: ${it.problem}`)),
+      schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", scheduleLink(it.name), " failed.")),
       section("In progress",
         h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total, label = phase]) => runsLink({ state: label === "scheduled" ? label : phase }, state(label), ` ${count(total)}`))),
         table(["run", "state", "queue", "call:text code call", "details:text", "duration:number"],

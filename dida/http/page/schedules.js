@@ -1,36 +1,51 @@
 // Schedules: when each runs next, and how its last run went.
-import { action, confirmed, roleHint } from "./actions.js";
-import { get, path, post } from "./api.js";
+import { action, button, confirmed, roleHint } from "./actions.js";
+import { get, path, post, search } from "./api.js";
 import { callOf } from "./calls.js";
 import { dialog, h } from "./dom.js";
 import { count, localZone, plural, relative, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
-import { polled } from "./poll.js";
-import { code, note, runLink, runsLink, state, table } from "./ui.js";
+import { polled, refresh } from "./poll.js";
+import { code, note, remember, runLink, runsLink, state, table } from "./ui.js";
 
-export default function schedules(main, { signal }) {
-  main.append(polled(signal, 1000, async () => [
-    table(["schedule:text", "state", "when", "next run", "last run", "skipped:number", "actions:actions"],
-      (await get("v1/schedules", signal)).schedules.map(row), ["No schedules yet. Create one with ", code("dida schedule set"), "."]),
-    h("p", { className: "quiet" }, `The times of runs are in your browser's time zone, ${localZone()}.`),
-    roleHint("admin", "Changing or running a schedule"),
-  ]));
+const PAGE_SIZE = 100;
+
+export default function schedules(main, { query, signal }) {
+  let after = query.get("after") ?? "";
+  const prefix = h("input", { type: "search", value: query.get("prefix"), oninput: () => turnTo("") });
+  function turnTo(name) {
+    after = name;
+    remember({ prefix: prefix.value, after });
+    refresh();
+  }
+  main.append(h("div", { className: "tools" }, h("label", {}, "Begins with", prefix)), polled(signal, 1000, async () => {
+    const page = await get(`v1/schedules${search({ prefix: prefix.value, cursor: after, limit: PAGE_SIZE })}`, signal);
+    const none = prefix.value || after ? "No schedule matches." : ["No schedules yet. Create one with ", code("dida schedule set"), "."];
+    return [
+      table(["schedule:text", "state", "when", "next run", "last run", "skipped:number", "actions:actions"], page.schedules.map(row), none),
+      (after || page.cursor) && h("p", {}, button("First page", () => turnTo(""), { disabled: !after }), " ", button("Next page", () => turnTo(page.cursor), { disabled: !page.cursor })),
+      h("p", { className: "quiet" }, `The times of runs are in your browser's time zone, ${localZone()}.`),
+      roleHint("admin", "Running past times, or changing or running an admin's schedule,"),
+    ];
+  }));
 }
+
+const roleFor = (it) => (it.by_runner ? "runner" : "admin");
 
 function row(it) {
   const next = it.next.map((text) => Date.parse(text) / 1000);
   return [
-    [runsLink({ application: it.name }, it.name), note(code(callOf(it)))],
+    [runsLink({ application: it.name }, it.name), note(code(callOf(it))), it.queue_key && note(`queue key: ${it.queue_key}`)],
     it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
     [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
     next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",
-    lastRun(it), [count(it.skipped), it.last_skipped && note(`last: ${time(Date.parse(it.last_skipped) / 1000)}`)], [runButton(it), pastButton(it), pauseButton("schedule", it)],
+    lastRun(it), [count(it.skipped), it.last_skipped && note(`last: ${time(Date.parse(it.last_skipped) / 1000)}`)], [runButton(it), pastButton(it), pauseButton("schedule", it, roleFor(it))],
   ];
 }
 
 function runButton(it) {
   const { name } = it;
-  return action("Run now", "admin", async () => {
+  return action("Run now", roleFor(it), async () => {
     if (!(await confirmed(`Run schedule ${name} now?`, ["This starts ", code(callOf(it)), "."], "Start run"))) return "";
     const { run } = await post(path`v1/schedules/${name}/run`, {}, it.last_run);
     return ["Started run ", runLink(run), ` of schedule ${name}.`];

@@ -27,6 +27,7 @@ export const link = (to, ...text) => h("a", { href: ROOT + to }, text);
 export const runPath = (run) => ROOT + path`runs/${run}`;
 export const runLink = (run) => h("a", { href: runPath(run), className: "code id", title: run }, run);
 export const runsLink = (filter, ...text) => link(`runs${search(filter)}`, text);
+export const scheduleLink = (name) => link(`schedules${search({ prefix: name })}`, name);
 export const keyLink = (key) => link(path`records/${key}`, code(key));
 
 /** Store a page's settings in its URL. */

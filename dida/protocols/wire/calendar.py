@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
+from functools import lru_cache
 from itertools import islice, pairwise, takewhile
 from zoneinfo import ZoneInfo
 
@@ -63,19 +64,22 @@ def following(spec: ChangeSchedule, time: float) -> float:
     """
     if spec.every:
         return round(time + spec.every, 3)
+    return _following_by_cron(spec.cron, spec.timezone, time)
+
+
+@lru_cache(maxsize=4096)  # many schedules share an expression, and are due together
+def _following_by_cron(cron: str, timezone: str, time: float) -> float:
     try:
-        start = (_EPOCH + timedelta(seconds=time)).astimezone(zone(spec.timezone))
-        is_celery = spec.cron.startswith(CELERY)
-        times = _as_in_celery(spec.cron, start) if is_celery else CronSim(expanded(spec.cron), start)
+        start = (_EPOCH + timedelta(seconds=time)).astimezone(zone(timezone))
+        is_celery = cron.startswith(CELERY)
+        times = _as_in_celery(cron, start) if is_celery else CronSim(expanded(cron), start)
         return next(each.timestamp() for each in times if each.timestamp() > time)  # an hour may come twice
     except (CronSimError, StopIteration, ValueError) as problem:
         why = str(problem).lower() or "it never matches"
-        hint = (
-            _CRON_FIELDS if len(spec.cron.removeprefix(CELERY).split()) == 5 else "write five fields, as in '0 3 * * *'"
-        )
-        if spec.cron.lstrip().startswith("@"):
+        hint = _CRON_FIELDS if len(cron.removeprefix(CELERY).split()) == 5 else "write five fields, as in '0 3 * * *'"
+        if cron.lstrip().startswith("@"):
             why, hint = "unsupported nickname", f"use {', '.join(NICKNAMES)}, or five fields"
-        raise BadRequest(f"invalid cron expression {spec.cron!r} ({why}): {hint}") from None
+        raise BadRequest(f"invalid cron expression {cron!r} ({why}): {hint}") from None
 
 
 def times_after(spec: ChangeSchedule, time: float) -> Iterator[float]:

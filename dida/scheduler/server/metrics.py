@@ -8,10 +8,40 @@ from dida.base.metrics import Metric, counter, gauge
 from dida.protocols.wire.durable import ListQueues
 from dida.scheduler.core.demand import waiting_without_slot
 from dida.scheduler.core.election import Election
-from dida.scheduler.ledger.store.rows import FAILED
+from dida.scheduler.ledger.declared.schedule_index import ScheduleIndex
+
+OTHER_SCHEDULES = "(other)"
+"""The label of the sum over the schedules that have none of their own. No schedule can have this name."""
 
 
-def ledger_metrics(election: Election) -> Iterator[Metric]:
+class ScheduleMetrics:
+    """The metrics of the schedules, which are built again only when a figure has changed."""
+
+    def __init__(self) -> None:
+        self._built_from: tuple[ScheduleIndex, int] | None = None
+        self._metrics: list[Metric] = []
+
+    def of(self, index: ScheduleIndex) -> list[Metric]:
+        """Return the current metrics."""
+        if self._built_from != (index, index.changes):
+            self._built_from, self._metrics = (index, index.changes), list(_schedule_metrics(index))
+        return self._metrics
+
+
+def _schedule_metrics(index: ScheduleIndex) -> Iterator[Metric]:
+    figures, others = index.figures()
+    if others is not None:
+        figures[OTHER_SCHEDULES] = others
+    for name, field_name, text in (
+        ("schedule_skipped_total", "skipped", "Times that a schedule has skipped."),
+        ("schedule_failing", "failing", "1 if the last outcome of an active schedule is a failure."),
+        ("schedule_blocked", "blocked", "1 if a schedule cannot start runs."),
+    ):
+        values = [({"schedule": schedule}, getattr(each, field_name)) for schedule, each in figures.items()]
+        yield Metric(name, text, values, counter=field_name == "skipped", is_reused=True)
+
+
+def ledger_metrics(election: Election, schedules: ScheduleMetrics) -> Iterator[Metric]:
     """Yield the metrics of leadership, queues and schedules, or nothing while leader election is not in use.
 
     A standby yields only the `leader` gauge.
@@ -37,12 +67,6 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
         yield Metric(name, text, [({"queue": queue["name"]}, float(queue[field_name])) for queue in queues])
     held = [({"queue": queue["name"]}, int("held_by" in queue)) for queue in queues]
     yield Metric("queue_held", "1 if a run holds the queue until its next attempt.", held)
-    schedules = [({"schedule": each["name"]}, each) for each in ledger.schedules.listing()]
-    skipped = [(labels, each["skipped"]) for labels, each in schedules]
-    yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)
-    failing = [(labels, int(each["last_outcome"] == FAILED and not each["paused"])) for labels, each in schedules]
-    yield Metric("schedule_failing", "1 if the last outcome of an active schedule is a failure.", failing)
-    blocked = [(labels, int(bool(each["problem"]))) for labels, each in schedules]
-    yield Metric("schedule_blocked", "1 if a schedule cannot start runs.", blocked)
+    yield from schedules.of(ledger.schedules.index)
     yield counter("results_dropped_total", "Task results dropped before they expired.", ledger.results.dropped)
     yield gauge("flows_parked", "Flows that need a retry or a cancellation.", len(ledger.jobs.parked))

@@ -9,7 +9,7 @@ from dida.base.conflicts import OUTDATED
 from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.protocols.wire.declarations import Declaration
-from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
+from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListSchedules
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import CallInfo, ListRuns, Run
@@ -254,7 +254,7 @@ class Beat(Leader):
 
     @property
     def outcome(self):
-        (shown,) = self.ledger.schedules.listing()
+        (shown,) = self.ledger.schedules.listing(ListSchedules())["schedules"]
         return shown["last_outcome"], shown["last_outcome_run"]
 
 

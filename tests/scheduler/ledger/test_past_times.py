@@ -6,7 +6,7 @@ import pytest
 
 import dida
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.wire.durable import ChangeSchedule, RunPastTimes
+from dida.protocols.wire.durable import ChangeSchedule, ListSchedules, RunPastTimes
 from tests.functions.support import accepted
 from tools.harness.ledgers import StoredLedger
 
@@ -41,7 +41,7 @@ def test_the_times_of_an_outage_count_as_skipped(spec, seconds, skipped, last):
     it = scheduled(**spec)
     it.advance(seconds)
     it.fail_over()
-    (shown,) = it.ledger.schedules.listing()
+    (shown,) = it.ledger.schedules.listing(ListSchedules())["schedules"]
     assert (shown["skipped"], shown["last_skipped"]) == (skipped, last)
 
 
@@ -80,7 +80,7 @@ def test_they_run_one_after_the_other_and_a_live_time_waits(overlap):
     assert it.advance() == runs[:1]
     assert it.advance(DAY) == []
     it.fail_over()
-    live = it.ledger.schedules.listing()[0]["last_run"]
+    live = it.ledger.schedules.listing(ListSchedules())["schedules"][0]["last_run"]
     for ended, following in zip(runs, [*runs[1:], live], strict=True):
         it.finish(ended)
         assert it.advance() == [following]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.protocols.wire.durable import Retry
+from dida.protocols.wire.durable import ListSchedules, Retry
 from dida.protocols.wire.runs import CallInfo
 from tests.scheduler.ledger.support import Beat
 
@@ -15,7 +15,10 @@ def beat():
 def test_it_follows_the_task_across_leaders_and_retries(beat):
     task = beat.next_task()
     assert beat.outcome == (None, None)
-    assert (beat.ledger.schedules.listing()[0]["last_run"], beat.jobs.all[task].application) == (task, "a")
+    assert (
+        beat.ledger.schedules.listing(ListSchedules())["schedules"][0]["last_run"],
+        beat.jobs.all[task].application,
+    ) == (task, "a")
     beat.advance()
     beat.fail_over()
     beat.fail(task)

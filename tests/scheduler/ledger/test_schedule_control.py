@@ -4,7 +4,7 @@ import pytest
 
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import durable
-from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.durable import ChangeSchedule, ListSchedules
 from dida.scheduler.ledger.store.rows import Schedule
 from tests.scheduler.ledger.support import Beat
 from tools.harness.ledgers import StoredLedger
@@ -80,7 +80,7 @@ def test_a_run_on_demand_has_the_settings_and_the_present_time_and_shifts_nothin
     assert it.jobs.families.scheduled_at(job) == it.wall
     it.fail_over()
     it.finish(job.id)
-    (shown,) = it.ledger.schedules.listing()
+    (shown,) = it.ledger.schedules.listing(ListSchedules())["schedules"]
     assert (shown["last_run"], shown["last_outcome"]) == (job.id, "done")
 
 
@@ -94,7 +94,7 @@ def test_under_skip_an_open_run_is_named_and_skips_the_next_time():
     with pytest.raises(BadRequest, match=run):
         it.run()
     assert it.advance(600) == []
-    assert it.ledger.schedules.listing()[0]["skipped"] == 1
+    assert it.ledger.schedules.listing(ListSchedules())["schedules"][0]["skipped"] == 1
 
 
 @pytest.mark.parametrize(("overlap", "at_once"), [("queue", 1), ("allow", 3)])
@@ -132,7 +132,7 @@ def test_a_full_storage_refuses_it():
     it.jobs.crowded = True
     with pytest.raises(Unavailable):
         it.run()
-    assert it.ledger.schedules.listing()[0]["last_run"] is None
+    assert it.ledger.schedules.listing(ListSchedules())["schedules"][0]["last_run"] is None
 
 
 def test_the_failed_sender_of_a_beat_entry_counts_as_any_other():

@@ -9,7 +9,7 @@ import pytest
 
 from dida.errors import BadRequest
 from dida.protocols.wire import calendar
-from dida.protocols.wire.durable import ChangeSchedule, Retry
+from dida.protocols.wire.durable import ChangeSchedule, ListSchedules, Retry
 from dida.scheduler.ledger.store.rows import Failure, Schedule
 from tests.support.examples import examples
 from tools.harness.ledgers import StoredLedger
@@ -168,7 +168,7 @@ def test_a_name_that_no_operator_can_have_is_refused():
 
 
 def shown(it):
-    return it.ledger.schedules.listing()[0]
+    return it.ledger.schedules.listing(ListSchedules())["schedules"][0]
 
 
 @MINUTELY

@@ -5,14 +5,14 @@ from collections import defaultdict
 from multiprocessing import get_context
 
 from tools.sweeps.fairness.checker import unexpected
-from tools.sweeps.fairness.workloads import with_interruptions
+from tools.sweeps.fairness.workloads import with_holds
 from tools.sweeps.fairness.world import World
 from tools.sweeps.whole_system.__main__ import say, seeds_in
 
 
 def findings_of(seed):
     try:
-        return seed, list(World(with_interruptions(seed)).play())
+        return seed, list(World(with_holds(seed)).play())
     except Exception as bug:  # noqa: BLE001 - the other seeds go on
         return seed, [f"{type(bug).__name__}: {bug}"]
 

@@ -10,6 +10,7 @@ process. The checker decides that from what the workers see, and asks the schedu
 - **A retry waits** for a better worker only while some worker is suspect, and never under a deadline.
 - **No overlap:** no more bodies execute at once than `concurrency`, `per_key` or a unique key allow. The body of an
   attempt that was cancelled or has timed out counts until it returns.
+- **Holds hold:** no step is sent to a worker while a run holds its queue. Afterwards, the other rules apply again.
 """
 
 from collections import Counter, defaultdict, deque
@@ -66,6 +67,8 @@ class Checker:
         """By queue."""
         self._arrivals = defaultdict(lambda: deque(maxlen=BURST))
         self._failed_over_at = -inf
+        self._holds = defaultdict(list)
+        """When each hold begins and ends, by queue."""
         self._failed_in_a_row = defaultdict(set)
         """By operator and worker."""
         self._succeeded_at = defaultdict(lambda: -inf)
@@ -80,6 +83,15 @@ class Checker:
 
     def on_flow_start(self):
         self._last_start["default",] = self._world.now()  # a workflow uses the rate of its queue too
+
+    def on_hold(self, queue, seconds):
+        self._holds[queue].append((self._world.now(), self._world.now() + seconds))
+
+    def on_launch(self, task):
+        now = self._world.now()
+        is_held = any(began + REACTION_SECONDS < now < end for began, end in self._holds[task.queue])
+        if is_held and not _is_woken(task) and now > self._failed_over_at + FAILOVER_SECONDS:
+            self.findings.setdefault("a held queue starts a run", task)
 
     def on_arrival(self, task):
         if _is_woken(task):
@@ -141,6 +153,8 @@ class Checker:
     def _is_ready(self, task, open_rates=()):
         world = self._world
         if task.due > world.now() or world.now() < self._failed_over_at + FAILOVER_SECONDS:
+            return False
+        if any(world.now() < end for _, end in self._holds[task.queue]):
             return False
         for rate, interval in self._rates(task):
             if rate not in open_rates and world.now() < self._last_start[rate] + interval:

@@ -48,6 +48,8 @@ class Task:
     unique: str = ""
     interruption: str = ""
     """Empty, `cancel` or `timeout`. The task's thread runs on after it. A timeout is retried once."""
+    holds: bool = False
+    """True if its waits hold its queue."""
     successor: "Task | None" = None
     """The task that is sent as soon as this one's cancellation is accepted."""
 
@@ -120,4 +122,15 @@ def with_interruptions(seed):
         if task.interruption == "cancel":
             task.successor = Task(f"successor{number}", queue, key=key, unique=unique, at=inf)
             workload.tasks.append(task.successor)
+    return workload
+
+
+def with_holds(seed):
+    """Return the workload of `with_interruptions`, with further tasks that hold their queue a few times."""
+    workload, rng = with_interruptions(seed), Random(f"holds {seed}")
+    for number in range(rng.choice([0, 1, 3])):
+        queue, pause = rng.choice(sorted(workload.limits)), rng.choice([0.5, 3.0, 7.0])
+        at = rng.choice([rng.uniform(0, 20), *(time - 1.5 for time in workload.failovers)])
+        task = Task(f"holder{number}", queue, kind="Retry", pause=pause, repeats=rng.choice([1, 3]), at=at, holds=True)
+        workload.tasks.append(task)
     return workload

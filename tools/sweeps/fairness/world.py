@@ -234,6 +234,7 @@ class World(LeadingScheduler):
 
         task = self._tasks.get(request.input) or self._tasks[request.call.sent_by]
         task.run, task.has_kept_slot = request.durable_step.run, False
+        self.checker.on_launch(task)
         self._held[task.run] = request
         is_admitted = request.durable_step.admitted == request.epoch.number
         if request.durable_step.limited and (request.ask or request.failures) and not is_admitted:
@@ -365,7 +366,10 @@ class World(LeadingScheduler):
     def _postpone(self, task, request, kind, pause):
         task.where, task.due = "", self.now() + pause
         wait = Postponement(pause, "no", kind="requested")
-        if "backoff" in kind:
+        if task.holds and kind == "Retry":
+            wait = replace(wait, kind="holding")
+            self.checker.on_hold(task.queue, pause)
+        elif "backoff" in kind:
             wait = replace(wait, failures=task.failures, kind="backoff")
         elif kind in ("celery retry", "requeue"):
             wait = replace(wait, continuation=Continuation(task.name, is_failure=kind == "celery retry"))

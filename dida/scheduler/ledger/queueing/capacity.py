@@ -50,11 +50,17 @@ class Capacity:
                 self._refused.popitem(last=False)
         if open_runs >= limit:
             raise Unavailable(f"the backlog is full ({open_runs} runs): try again later, or raise --max-backlog")
+        self.check_storage(is_storage_full, "durable runs")
+
+    def check_storage(self, is_full: bool, what: str) -> None:
+        """Raise Unavailable if the storage is nearly full, and so takes no more of `what`."""
+        if not is_full:
+            return
         if self.can_drain():
             advice = "let the queues drain, purge one, or raise --max-memory"
         else:
             advice = "purge a queue, cancel or delete runs, delete records, or raise --max-memory"
-        raise Unavailable(f"the storage is nearly full, so it takes no new durable runs: {advice}")
+        raise Unavailable(f"the storage is nearly full, so it takes no new {what}: {advice}")
 
     def problems(self) -> list[str]:
         """Return a message for the status if running tasks are waiting for room to submit other runs."""

@@ -176,3 +176,9 @@ async def quotes(flow: dida.Flow) -> str:
     flow.publish("price", price)
     await flow.first(flow.call(reserves, price), flow.signal("end"))
     return price
+
+
+@dida.task(loop="twisted")
+async def collect(ctx: dida.AsyncContext, tenant: str, events: list[int]) -> None:
+    note("collected", f"{ctx.run.partition('~')[0]} {tenant} {','.join(map(str, events))}")
+    await world.current.sleep(world.current.rng.choice((0, 0, 3)))

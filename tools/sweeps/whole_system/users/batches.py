@@ -14,7 +14,7 @@ from dida.errors import DidaError
 from tools.sweeps.whole_system.blocking import HOST, in_thread, sleep
 from tools.sweeps.whole_system.faults import OUTAGE_SECONDS, cut_off
 from tools.sweeps.whole_system.network import Pipe
-from tools.sweeps.whole_system.operators.app import fails_once, stamp
+from tools.sweeps.whole_system.operators.app import collect, fails_once, stamp
 from tools.sweeps.whole_system.trial import PASSING, Trial, is_in_doubt
 from tools.sweeps.whole_system.users.registry import user
 
@@ -160,3 +160,30 @@ async def resumes(trial: Trial, d: Client) -> None:
         trial.calls["resumed items"] += ITEMS
         trial.check(results == names, "a resumed map has all results", results)
         trial.check({starts(trial, name) for name in names} == {1}, "a resumed map runs each item once", names[0])
+
+
+@user("run")
+async def collected_batches(trial: Trial, d: Client) -> None:
+    """Every accepted item is in exactly one run, in the order of acceptance, and only with its own arguments."""
+    accepted: list[tuple[str, int]] = []
+    batched = d.options(unique="collect", debounce=2, max_wait=5, batch=5)
+    while await trial.going_on(0.5):
+        tenant, first = trial.rng.choice("aaab"), len(accepted)
+        events = list(range(first, first + trial.rng.choice((1, 1, 2, 6))))
+        send = partial(batched.options(key=f"collect/{first}").submit, collect, tenant, events)
+        for _ in range(trial.rng.choice((1, 1, 2))):
+            await trial.insist(send)
+        accepted += ((tenant, event) for event in events)
+
+    def executed() -> list[tuple[str, int]]:
+        runs = dict.fromkeys(text for kind, text in trial.notes if kind == "collected")  # a step may execute again
+        return [(tenant, int(event)) for _, tenant, events in map(str.split, runs) for event in events.split(",")]
+
+    await trial.settle()
+    for _ in range(200):
+        if len(executed()) >= len(accepted):
+            break
+        await trial.sleep(1)
+    await trial.sleep(10)
+    trial.calls["batched items"] += len(accepted)
+    trial.check(executed() == accepted, "each item is in one run, in order", f"{len(accepted)} sent: {executed()}")

@@ -23,6 +23,7 @@ WITHOUT_USER = {
     "revoke": "only Celery sends it; tests/scheduler/core/test_repetitions.py repeats it",
     "put-result": "only Celery sends it, and the simulator's --tasks checks its results",
     "run-past-times": "tests/scheduler/ledger/test_past_times.py repeats it",
+    **dict.fromkeys(("runner-schedule", "run-runner-schedule"), "it is handled like its verb for admins"),
     "broadcast": "only Celery's remote control sends it, which promises no delivery",
     "replies": "it only collects the replies to a broadcast",
     "relay": "an outbox needs a database; tools.sweeps.relay has faults for it",
