@@ -117,3 +117,8 @@ async def approval(flow: dida.Flow) -> bool:
 @dida.flow
 async def delegate(flow: dida.Flow) -> bool:
     return await flow.call(approval)
+
+
+@dida.operator
+def refused() -> None:
+    raise dida.Retry(after="1h", hold=True)

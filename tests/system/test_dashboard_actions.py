@@ -59,6 +59,7 @@ def system(tmp_path_factory):
                 client=client,
                 dida=dida,
                 folder=folder,
+                state=folder / ".dida/system.json",
                 browser=context,
                 tokens=secrets,
                 http=state["http"].removeprefix("https://"),
@@ -364,3 +365,68 @@ def test_a_revoked_token_is_asked_for_again(system, visit):
     expect(page.locator("header")).not_to_contain_text("does not answer")
     button(page, "Sign in").click()
     page.get_by_label("Token").wait_for()
+
+
+@pytest.mark.parametrize("through_gateway", [False, True])
+def test_a_runner_manages_only_the_schedules_of_runners(system, through_gateway):
+    urls = [f"https://{system.http}"] if through_gateway else json.loads(system.state.read_text())["urls"]
+    with connect(*urls, tls=system.authority, token=system.tokens["runner"]) as runner:
+        runner.set_schedule("own", "x", task="reserve", every="1d")
+        assert runner.schedules("own")[0].by_runner
+        runner.run_schedule("own").outcome()
+        system.client.pause_schedule("own")
+        for refused, why in (
+            (lambda: runner.resume_schedule("own"), "an admin has paused"),
+            (lambda: runner.delete_schedule("nightly"), "belongs to an admin"),
+            (lambda: runner.backfill_schedule("own", "3d"), "admin"),
+            (lambda: runner.set_schedule("own", task="reserve", every="1d", declared=True), "cannot declare"),
+        ):
+            with pytest.raises(Forbidden, match=why):
+                refused()
+        system.client.resume_schedule("own")
+        runner.delete_schedule("own")
+
+
+def test_the_routes_of_schedules_follow_the_callers_role(system):
+    def ask(role, line, body=None):
+        method, path = line.split()
+        headers = {"Authorization": f"Bearer {system.tokens[role]}"}
+        response = system.browser.request.fetch(f"/v1/schedules{path}", method=method, headers=headers, data=body)
+        return response.status, response.json()
+
+    settings = {"task": "reserve", "every": "1d"}
+    assert [ask(role, f"PUT /by:{role}", settings)[0] for role in ("viewer", "runner", "admin")] == [403, 200, 200]
+    page = ask("viewer", "GET ?prefix=by:&limit=1")[1]
+    assert ("by_runner" in page["schedules"][0], page["cursor"]) == (False, "by:admin")
+    assert "belongs to an admin" in ask("runner", "POST /by:admin/run")[1]["detail"]
+    assert ask("runner", "POST /by:runner/run", {"at": "1d"})[0] == 403
+    assert [ask("runner", f"DELETE /by:{role}")[0] for role in ("runner", "admin")] == [200, 403]
+    assert ask("admin", "DELETE /by:admin")[0] == 200
+
+
+def test_schedules_are_paged_and_a_runner_pauses_its_own(system, visit):
+    with connect(f"https://{system.http}", tls=system.authority, token=system.tokens["runner"]) as runner:
+        names = [f"many:{number:03}" for number in range(101)]
+        for name in names:
+            runner.set_schedule(name, task="reserve", every="1d")
+        page = visit("/schedules?prefix=many")
+        button(page, "Next page").click()
+        button(page, "Pause many:100").click()
+        expect(page.get_by_role("row", name="many:100")).to_contain_text("paused")
+        check_accessibility(page)
+        page.get_by_label("Begins with").fill("night")
+        expect(button(page, "Pause nightly")).to_be_disabled()
+        for name in names:
+            runner.delete_schedule(name)
+
+
+def test_a_held_queue_names_its_holder_and_an_admin_lifts_the_hold(system, visit):
+    system.client.set_queue("api")
+    run = system.client.options(queue="api").submit("refused")
+    page = visit("/queues", "admin")
+    expect(page.get_by_role("row", name="api")).to_contain_text(f"held by {run.id} until")
+    check_accessibility(page)
+    button(page, "Lift hold: api").click()
+    expect(page.get_by_role("row", name="api")).to_contain_text("active")
+    run.cancel()
+    system.client.delete_queue("api")
