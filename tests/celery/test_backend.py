@@ -14,7 +14,7 @@ from dida.errors import Unavailable
 from dida.protocols.wire.results import PutResult
 from dida.scheduler.ledger.ended import results
 from dida.scheduler.ledger.store.rows import StoredResult
-from dida.scheduler.server.metrics import ledger_metrics
+from dida.scheduler.server.metrics import ScheduleMetrics, ledger_metrics
 from dida.testing import local_client
 from tests.support.statuses import filled_by
 
@@ -215,7 +215,7 @@ def test_a_full_storage_keeps_the_newest_results_and_reports_the_others(d):
     (problem,) = filled_by(election)["problems"]
     assert "--max-memory" in problem
     assert warnings == [problem]
-    metrics = {each.name: each.values for each in ledger_metrics(election)}
+    metrics = {each.name: each.values for each in ledger_metrics(election, ScheduleMetrics())}
     assert metrics["results_dropped_total"] == [({}, 35)]
     d.advance(results.DROP_REPORT_SECONDS + 1)
     assert "problems" not in filled_by(election)

@@ -281,3 +281,9 @@ def test_only_the_schedulers_port_does_not_move(up):
 def test_a_start_needs_no_home_directory(up, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
     assert up().ports == up().ports
+
+
+def test_a_folder_with_ports_of_its_own_takes_those_of_the_data(up, tmp_path):
+    config = f'data = "{tmp_path}/disk"'
+    production, trial = up("release1", config=config).ports, up("release2").ports
+    assert up("release2", config=config).ports == production != trial

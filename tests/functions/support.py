@@ -1,6 +1,8 @@
 """What the tests of tasks and workflows share."""
 
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
 
 import pydantic
 import pytest
@@ -80,3 +82,43 @@ def shown(d):
             next(scan)
     except StopIteration as end:
         return repr([*seen, end.value])
+
+
+@contextmanager
+def accepted_under(d, format):
+    """Hold the runs of a block back, and accept them under a ledger format."""
+    d.pause_queue("default")
+    ledger = d.system.durable.ledger
+    ledger.environment.scheduler_format = ledger.jobs.format = format
+    ledger.table.put(Format("ledger", format))
+    yield
+    ledger.environment.scheduler_format = LEDGER_FORMAT
+    d.resume_queue("default")
+
+
+@dataclass
+class Order:
+    cents: int
+
+    def total(self):
+        return self.cents
+
+
+@dataclass
+class Sale(Order):
+    discount: int
+    coupon: str = ""
+
+    def total(self):
+        return self.cents - self.discount
+
+
+@dataclass
+class Line:
+    cents: int
+
+
+def updated(d, stored, kind, change):
+    d.state.set("key", stored)
+    d.state.update("key", kind, change)
+    return d.state.get("key", Any)

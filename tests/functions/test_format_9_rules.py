@@ -1,6 +1,5 @@
 """Values and records arrive whole or are refused. Runs from before ledger format 9 finish as they began."""
 
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, TypedDict
@@ -14,8 +13,7 @@ from dida.client.lowlevel import offer_operators
 from dida.functions import kinds, spared
 from dida.functions.encoding import codec
 from dida.functions.value_shapes import read_value, shape_of_value
-from dida.protocols.wire.live import LEDGER_FORMAT
-from dida.scheduler.ledger.store.rows import Format
+from tests.functions.support import Line, Order, Sale, accepted_under, updated
 
 pytestmark = pytest.mark.filterwarnings("ignore::dida.DidaWarning")
 CLIENTS = []
@@ -25,18 +23,6 @@ CLIENTS = []
 def d(dida_client):
     CLIENTS[:] = [dida_client]
     return dida_client
-
-
-@contextmanager
-def accepted_under(d, format):
-    """Hold the runs of a block back, and accept them under a ledger format."""
-    d.pause_queue("default")
-    ledger = d.system.durable.ledger
-    ledger.environment.scheduler_format = ledger.jobs.format = format
-    ledger.table.put(Format("ledger", format))
-    yield
-    ledger.environment.scheduler_format = LEDGER_FORMAT
-    d.resume_queue("default")
 
 
 @dida.task(retries=0)
@@ -123,23 +109,6 @@ def test_an_update_stores_a_string_as_set_does(d, format, me, text):
 # --- subclasses ---------------------------------------------------------------------------------
 
 
-@dataclass
-class Order:
-    cents: int
-
-    def total(self):
-        return self.cents
-
-
-@dataclass
-class Sale(Order):
-    discount: int
-    coupon: str = ""
-
-    def total(self):
-        return self.cents - self.discount
-
-
 def test_a_subclass_arrives_although_it_has_gained_a_field():
     shape = shape_of_value(Sale(10, 3), "{}")
     assert read_value(codec(Order), '{"cents":10,"discount":3}', shape, "order") == Sale(10, 3)
@@ -152,22 +121,11 @@ def test_a_subclass_arrives_although_it_has_gained_a_field():
 
 
 @dataclass
-class Line:
-    cents: int
-
-
-@dataclass
 class Account:
     cents: int
     last: Line | None = None
     by_shop: dict[int, Line] = field(default_factory=dict)
     lines: list[Line] = field(default_factory=list)
-
-
-def updated(d, stored, kind, change):
-    d.state.set("key", stored)
-    d.state.update("key", kind, change)
-    return d.state.get("key", Any)
 
 
 def test_an_update_keeps_the_fields_that_its_class_lacks(d):

@@ -10,7 +10,7 @@ import dida
 from dida.functions import spared
 from dida.functions.encoding import codec
 from dida.functions.value_shapes import read_value, shape_of_value
-from tests.functions.test_format_9_rules import Line, Order, Sale, accepted_under, updated
+from tests.functions.support import Line, Order, Sale, accepted_under, updated
 
 
 class Item(pydantic.BaseModel):

@@ -10,7 +10,6 @@ from threading import RLock
 from typing import Any
 from weakref import WeakSet
 
-from dida.client.sending.bulk import bulk
 from dida.client.sending.open_transactions import connections_in_transaction, own_savepoint
 from dida.errors import NoSuchRun
 from dida.functions.origin import OpenBulk, bulk_for_send
@@ -82,6 +81,8 @@ class _Hook:
         """The following hooks, whose sends leave in one batch with this one."""
 
     def __call__(self) -> None:
+        from dida.client.sending.bulk import bulk  # a sender outside a transaction does without
+
         batch, self.batch = self.batch, []
         with bulk() if batch else nullcontext():
             for hook in (self, *batch):

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
+from dida.client.sending.enqueue_options import ON_COMMIT, EnqueueOptions, run_options
 from dida.errors import BadRequest
 from dida.functions.definition import Definition, Options, check_option_names, declare
 from dida.protocols.wire.options import RunOptions, documented, to_fields
@@ -27,18 +28,6 @@ R_co = TypeVar("R_co", covariant=True)
 F_co = TypeVar("F_co", covariant=True)
 
 METHODS = ("enqueue", "aenqueue", "find", "afind", "options", "map", "amap")
-ON_COMMIT = "enqueue_on_commit"
-
-
-class EnqueueOptions(RunOptions, total=False):
-    """The options of a task's `options` method."""
-
-    enqueue_on_commit: bool
-
-
-def run_options(options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return those of the `EnqueueOptions` that apply to the run, and not to how it is sent."""
-    return {name: value for name, value in options.items() if name != ON_COMMIT}
 
 
 class Enqueuer(Generic[F_co]):

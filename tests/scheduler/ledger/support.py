@@ -8,7 +8,9 @@ from dida.base.adapters import PERIODIC_SENDER
 from dida.base.conflicts import OUTDATED
 from dida.base.versions import Version
 from dida.errors import DidaError
+from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.declarations import Declaration
+from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListSchedules
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
 from dida.protocols.wire.periodic import Periodic
@@ -308,3 +310,11 @@ class Tenants(StoredLedger):
 
     def waiting_for(self, run):
         return Views(self.ledger, Executions(LeastActive(), "test")).get(run).durable.waiting_for
+
+
+def deploy(it, number, **fields):
+    version = version_of(data := bytes([number]))
+    it.ledger.deployments.upload(version, 0, data)
+    it.ledger.deployments.change(Deploy("set", version, **fields))
+    it.advance()
+    return version

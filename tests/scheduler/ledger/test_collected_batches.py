@@ -155,7 +155,8 @@ def test_a_batch_closes_before_its_shape_would_overflow(dida_client, monkeypatch
 
 def test_an_only_argument_is_batched(dida_client):
     batched = dida_client.options(**OPTIONS)
-    assert [batched.submit(total, [[n]]) for n in (1, 2)][0].value() == 3
+    first, second = batched.submit(total, [[1]]), batched.submit(total, [[2]])
+    assert (first.value(), second.id) == (3, first.id)
 
 
 def test_a_call_by_name_is_batched():

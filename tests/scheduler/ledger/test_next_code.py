@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.scheduler.ledger.test_run_versions import deploy
+from tests.scheduler.ledger.support import deploy
 from tools.harness.ledgers import StoredLedger
 
 

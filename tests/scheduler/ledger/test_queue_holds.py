@@ -1,12 +1,13 @@
 """A retry that holds its queue."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from email.utils import format_datetime
 
 import pytest
 
 import dida
 from dida.errors import InvalidValue
+from dida.protocols.clock import time_of_day
 from dida.protocols.wire.durable import ChangeQueue, ListQueues, Retry
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.store.rows import Postponed
@@ -109,7 +110,7 @@ def test_a_hold_waits_for_the_ledgers_format(dida_client, monkeypatch):
 
 
 def test_after_takes_both_forms_of_retry_after():
-    soon = datetime.now(UTC) + timedelta(seconds=100)
+    soon = datetime.fromtimestamp(time_of_day() + 100, UTC)
     assert dida.Retry("120").after == 120
     for text in (format_datetime(soon, usegmt=True), soon.ctime(), soon.strftime("%A, %d-%b-%y %H:%M:%S GMT")):
         assert 90 < dida.Retry(text).after <= 100

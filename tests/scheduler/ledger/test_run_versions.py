@@ -4,7 +4,6 @@ import pytest
 
 from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest
-from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.history import Entry
@@ -17,15 +16,8 @@ from dida.scheduler.executions import archived
 from dida.scheduler.executions.run_index import RunIndex
 from dida.scheduler.ledger.declared.deployments import MAX_HISTORY
 from dida.scheduler.ledger.leading.views import Views
+from tests.scheduler.ledger.support import deploy
 from tools.harness.ledgers import StoredLedger
-
-
-def deploy(it, number, **fields):
-    version = version_of(data := bytes([number]))
-    it.ledger.deployments.upload(version, 0, data)
-    it.ledger.deployments.change(Deploy("set", version, **fields))
-    it.advance()
-    return version
 
 
 def listed(it, version):

@@ -104,6 +104,8 @@ OTHERS = [
     f'schedule set nightly {{"operators":["{TASK}"],"every":86400,"queue":"paused","overlap":"skip"}}',
     "schedule-if resume nightly",
     "run-schedule nightly",
+    "runner-schedule resume nightly",
+    "run-runner-schedule nightly",
     'run-past-times nightly {"since":"3d","dry_run":true}',
     "broadcast $new ping",
     'replies unknown {"wait":0}',
@@ -131,7 +133,12 @@ NOT_MEASURED = {
     "the application's database": "outbox report-outbox",
 }
 """The verbs that are not sent, by what they are about."""
-REFUSED = {"result unknown-task": "error no-such-run", "run-schedule nightly": "error bad-request"}
+REFUSED = {
+    "result unknown-task": "error no-such-run",
+    "run-schedule nightly": "error bad-request",
+    "runner-schedule resume nightly": "error forbidden",
+    "run-runner-schedule nightly": "error forbidden",
+}
 """The requests that are meant to be refused. Any other may only time out, as a question about an open run does."""
 REQUESTS = [*REPEATED_BY_PAGES, *ABOUT_ONE_RUN, *REPORTS, *OTHERS, *MEANT_TO_GROW]
 
