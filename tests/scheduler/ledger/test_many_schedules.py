@@ -114,6 +114,9 @@ def test_metrics_label_declared_schedules_first_and_sum_the_rest(it, monkeypatch
     assert index.figures() == ({"z": Figures(1, 1), "a": Figures(1, 0)}, Figures(2, 2))
     it.answer(ChangeSchedule("delete", "c"))
     assert [metric.values[-1] for metric in metrics.of(index)] == [({"schedule": "(other)"}, n) for n in (2, 1, 0)]
+    it.set("d")
+    it.answer(ChangeSchedule("delete", "a"))
+    assert index.figures() == ({"z": Figures(1, 1), "b": Figures(1, 1)}, Figures(2))
 
 
 def test_a_runner_manages_only_what_runners_have_created(it):
@@ -135,7 +138,9 @@ def test_a_runner_manages_only_what_runners_have_created(it):
     assert type(RunPastTimes("own", at="1d").for_runner()) is RunPastTimes
 
     it.set("own", by_runner=True)
+    it.as_runner("pause")
     it.set("own", declared=True)
+    assert it.ledger.table[Schedule]["own"].next
     with pytest.raises(Forbidden, match="belongs to an admin"):
         it.as_runner("pause")
 

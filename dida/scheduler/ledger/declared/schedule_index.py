@@ -45,6 +45,8 @@ class ScheduleIndex:
         self._figures: dict[str, Figures] = {}
         """The figures of the schedules that have any other than zero."""
         self._total = _NO_FIGURES
+        self._others = _NO_FIGURES
+        """The last sum over the schedules without a label."""
 
     def add(self, schedule: Schedule) -> None:
         """Index a new or loaded schedule."""
@@ -69,11 +71,7 @@ class ScheduleIndex:
 
     def remove(self, name: str) -> None:
         """Forget a deleted schedule."""
-        skipped = self._figures.get(name, _NO_FIGURES).skipped
-        is_summed = skipped and name not in self._labelled()
         self._set_figures(name, _NO_FIGURES)
-        if is_summed:  # a counter must not fall
-            self._total = self._total.plus(Figures(skipped))
         self._all.remove(name)
         self._declared.discard(name)
         self.periodic.pop(name, None)
@@ -107,4 +105,8 @@ class ScheduleIndex:
         labelled = {name: self._figures.get(name, _NO_FIGURES) for name in self._labelled()}
         if len(labelled) == len(self._all):
             return labelled, None
-        return labelled, self._total.plus(Figures(*map(sum, zip(*labelled.values(), strict=True))), -1)
+        others = self._total.plus(Figures(*map(sum, zip(*labelled.values(), strict=True))), -1)
+        # A counter must not fall when a schedule is deleted, or gets a label.
+        lost = Figures(max(0, self._others.skipped - others.skipped))
+        self._total, self._others = self._total.plus(lost), others.plus(lost)
+        return labelled, self._others

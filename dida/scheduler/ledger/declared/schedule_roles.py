@@ -24,7 +24,7 @@ def check_runner(jobs: Jobs, schedule: Schedule | None, request: ChangeSchedule 
         return
     if request.declared or request.declared_by:
         raise _forbidden("a runner cannot declare a schedule")
-    if schedule is None or len(request.input) > len(schedule.spec.input):
+    if schedule is None or len(request.input + request.shape) > len(schedule.spec.input + schedule.spec.shape):
         jobs.capacity.check_storage(jobs.crowded, "schedules")
 
 
