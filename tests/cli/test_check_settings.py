@@ -111,7 +111,8 @@ def test_a_deeply_nested_file_is_refused_in_one_line(check, tmp_path, config):
     ],
     ids=["queues", "schedules"],
 )
-def test_more_queues_or_schedules_than_a_system_takes_are_refused(check, table, most, error):
+def test_more_queues_or_schedules_than_a_system_takes_are_refused(check, table, most, error, monkeypatch):
+    monkeypatch.setattr("dida.scheduler.ledger.declared.schedules.MAX_SCHEDULES", 1000)
     assert check("".join(map(table.format, range(most)))).exit_code == 0
     done = check("".join(map(table.format, range(most + 1))))
     (line,) = done.output.splitlines()

@@ -369,7 +369,7 @@ def test_a_revoked_token_is_asked_for_again(system, visit):
 
 @pytest.mark.parametrize("through_gateway", [False, True])
 def test_a_runner_manages_only_the_schedules_of_runners(system, through_gateway):
-    urls = [f"https://{system.http}"] if through_gateway else json.loads(system.state.read_text())["urls"]
+    urls = [system.http] if through_gateway else json.loads(system.state.read_text())["urls"]
     with connect(*urls, tls=system.authority, token=system.tokens["runner"]) as runner:
         runner.set_schedule("own", "x", task="reserve", every="1d")
         assert runner.schedules("own")[0].by_runner
@@ -405,7 +405,7 @@ def test_the_routes_of_schedules_follow_the_callers_role(system):
 
 
 def test_schedules_are_paged_and_a_runner_pauses_its_own(system, visit):
-    with connect(f"https://{system.http}", tls=system.authority, token=system.tokens["runner"]) as runner:
+    with connect(system.http, tls=system.authority, token=system.tokens["runner"]) as runner:
         names = [f"many:{number:03}" for number in range(101)]
         for name in names:
             runner.set_schedule(name, task="reserve", every="1d")

@@ -228,10 +228,12 @@ def test_http_roles(system):
         return [system.ask(line, token, body)[0] for token in ("", system.viewer, system.runner, system.admin)]
 
     assert ask("GET /v1/queues") == ask("GET /v1/schedules") == [401, 200, 200, 200]
+    schedule = {"every": "1h", "operators": ["echo"]}
+    assert system.ask("PUT /v1/schedules/web", system.admin, schedule)[0] == 200  # so that it is not a runner's
     for line, body in (
         ("PUT /v1/queues/web", {"rate": "5/s"}),
         ("POST /v1/queues/web/pause", None),
-        ("PUT /v1/schedules/web", {"every": "1h", "operators": ["echo"]}),
+        ("PUT /v1/schedules/web", schedule),
         ("POST /v1/schedules/web/run", None),
         ("DELETE /v1/schedules/web", None),
     ):
@@ -266,10 +268,15 @@ def test_roles_hold_at_the_leader_the_standby_and_the_gateway(system):
         async with await dida.aio.connect(url, tls=tls, token=system.runner) as d:
             with pytest.raises(dida.errors.Forbidden):
                 await d.pause_queue("mail")
-        async with await dida.aio.connect(url, tls=tls, token=system.admin) as d:
-            await d.set_schedule("api", [1], "echo", every=timedelta(hours=1))
-            assert (await d.schedules())[0].every == 3600
-            await d.delete_schedule("api")
+            async with await dida.aio.connect(url, tls=tls, token=system.admin) as admin:
+                await admin.set_schedule("api", [1], "echo", every=timedelta(hours=1))
+                await d.set_schedule("api:own", task="echo", every="1d")
+                shown = [(each.every, each.by_runner) for each in await d.schedules("api")]
+                assert shown == [(3600, None), (86_400, True)]
+                with pytest.raises(dida.errors.Forbidden, match="belongs to an admin"):
+                    await d.delete_schedule("api")
+                await admin.delete_schedule("api")
+            await d.delete_schedule("api:own")
 
     for url in (*(node["url"] for node in schedulers()), system.gateway):
         asyncio.run(check(url, str(system.folder / ".dida/tls")))
