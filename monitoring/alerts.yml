@@ -63,7 +63,7 @@ groups:
           (
             max by (schedule) (dida_schedule_failing)
             or (max by (schedule) (last_over_time(dida_schedule_failing[15m])) unless on () dida_flows_parked)
-          ) == 1
+          ) > 0
         annotations:
           summary: "the last run of schedule {{ $labels.schedule }} failed: dida runs --app {{ $labels.schedule }}"
       - alert: FlowsParked
@@ -72,7 +72,7 @@ groups:
         annotations:
           summary: "parked flows ({{ $value }}) wait for a retry or a cancellation: dida runs --phase parked"
       - alert: ScheduleBlocked
-        expr: max by (schedule) (dida_schedule_blocked) == 1
+        expr: max by (schedule) (dida_schedule_blocked) > 0
         for: 5m
         annotations:
           summary: "schedule {{ $labels.schedule }} cannot start runs: dida schedule list says why"

@@ -69,7 +69,7 @@ def test_a_pipe_ends_unless_its_last_line_is_an_accepted_untagged_monitor(start_
         shell = start_shell()
         output, complaints = shell.communicate(lines, 30)
         assert [line.split()[0] for line in output.splitlines()] == replies
-        assert (shell.returncode, complaints) == (0, b"")
+        assert (shell.returncode, complaints) == (int(b"error" in replies), b"")
 
 
 def test_a_terminal_shows_events_until_the_next_line(node, tmp_path):

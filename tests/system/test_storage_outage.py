@@ -87,7 +87,7 @@ def test_steps_wait_for_a_frozen_storage_node_and_run_once(tmp_path, outage):
 def test_a_leader_without_storage_does_not_say_that_it_takes_work(tmp_path, monkeypatch, is_old_leader):
     with DurableSystem(write(tmp_path, {"operators/tasks.py": TASKS}), "s1 w1 sc1") as system, system.connect() as d:
         if is_old_leader:
-            monkeypatch.setattr(shared, "StartRuns", lambda **fields: StartRuns())
+            monkeypatch.setattr("dida.protocols.wire.batches.StartRuns", lambda **fields: StartRuns())
             monkeypatch.setattr(shared, "ask_leader", lambda *call: {**ask_leader(*call), "ignored": ["check_queue"]})
         shared.check_can_send(d, "default")
         with pytest.raises(dida.errors.BadRequest, match="there is no queue nowhere"):

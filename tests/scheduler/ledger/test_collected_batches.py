@@ -100,7 +100,7 @@ def test_a_batch_closes_at_its_size_and_a_larger_send_is_not_split():
     ("input", "options", "error"),
     [
         ("[1]", {"debounce": 0.0, "max_wait": 0.0}, "batch needs debounce"),
-        ('{"events": [1], "dry": true}', {}, "needs a list"),
+        ('{"events": [1], "dry": true}', {}, "which is 'dry' here"),
         ("{}", {}, "needs a list"),
         ("text", {}, "needs a list"),
         ("[1]", {"call": CallInfo("text")}, "needs a list"),

@@ -115,5 +115,6 @@ def test_after_takes_both_forms_of_retry_after():
     for text in (format_datetime(soon, usegmt=True), soon.ctime(), soon.strftime("%A, %d-%b-%y %H:%M:%S GMT")):
         assert 90 < dida.Retry(text).after <= 100
     assert dida.Retry("Wed, 21 Oct 2015 07:28:00 GMT").after == 0
+    assert dida.Retry("Wed, 21 Oct 2015 07:28:00 GMT", hold=True).after == 1
     with pytest.raises(InvalidValue):
         dida.Retry("at 12:00")

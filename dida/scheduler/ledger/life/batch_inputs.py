@@ -63,6 +63,8 @@ def split(input: Input) -> BatchInput | None:
         else:
             layout, arguments = "list", {"0": Raw(text.encode())}
         last, listed = arguments.popitem()
+        if layout == "object" and not bytes(listed).startswith(b"["):
+            raise BadRequest(f"{_NO_LIST}, which is {last[:60]!r} here: put the list last")
         items = _read_array(listed)
     except (DecodeError, RecursionError, KeyError):
         raise BadRequest(_NO_LIST) from None
