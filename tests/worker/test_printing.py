@@ -148,7 +148,8 @@ def test_what_is_printed_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_log_has_a_steps_last_line_and_counts_what_it_leaves_out(log: list[str]) -> None:
     clock = Clock()
-    logs = LogOfSteps(clock.seconds, clock.callLater)
+    clock.callFromThread = lambda call: call()
+    logs = LogOfSteps(clock)
     slow, chatty = (StepOutput(step_request(Meta(run, "localhost:1")), logs) for run in ("r1", "r2"))
     for _ in range(20):
         slow.write((b"x" * 99 + b"\n") * 50)
@@ -166,7 +167,8 @@ def test_the_log_is_not_flooded(log: list[str]) -> None:
     """So many lines a second go into the log, whatever number of steps print; the others are counted there."""
     clock = Clock()
     clock.advance(1)
-    logs = LogOfSteps(clock.seconds)
+    clock.callFromThread = lambda call: call()
+    logs = LogOfSteps(clock)
     steps = [StepOutput(step_request(Meta(f"r{number}", "localhost:1")), logs) for number in range(10)]
     for step in steps:
         step.write(b"line\n" * 100)
