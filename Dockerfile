@@ -1,5 +1,7 @@
 # The image of DIDA's servers, and a base for applications. It needs BuildKit. See docs/reference/clusters.md.
 FROM python:3.13-slim
+# An init passes on a stop that comes while Python is still starting.
+RUN command -v tini || (apt-get update && apt-get install --yes --no-install-recommends tini && rm -r /var/lib/apt/lists/*)
 RUN --mount=target=/src,rw \
     pip install --no-cache-dir --require-hashes -r /src/requirements/image.lock \
     && pip install --no-cache-dir --no-index --no-build-isolation '/src[tls,s3]'
@@ -8,9 +10,8 @@ RUN --mount=target=/src \
     cp /src/tools/image/*_dida_image.* "$(python -c 'import site; print(site.getsitepackages()[0])')"
 # This writes Twisted's plugin cache, which the user below cannot do.
 RUN twistd --help > /dev/null
-# The compose.yaml of release 0.4.0 needs /run/invitation, and its volumes belong to user 1000.
+# Existing volumes belong to user 1000.
 RUN useradd --uid 1000 --create-home --home-dir /var/lib/dida dida \
-    && install --directory --owner dida --mode 700 /run/invitation \
     && install --directory --owner dida /opt/python
 # A volume for backups that is mounted here gets this owner. Anywhere else it would belong to root.
 RUN install --directory --owner dida --mode 700 /var/backups/dida
@@ -21,5 +22,5 @@ USER 1000
 WORKDIR /var/lib/dida
 VOLUME /var/lib/dida
 EXPOSE 2000 4001-4002 5001 8080-8081 10000-10001
-ENTRYPOINT ["dida"]
-CMD ["up"]
+ENTRYPOINT ["tini", "--", "dida"]
+CMD ["server"]

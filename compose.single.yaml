@@ -37,7 +37,8 @@ services:
     build:
       context: examples/celery_shop
       additional_contexts: {dida: "service:host1"}
-    entrypoint: [dida]
+    # If your image lacks tini, write [dida] and add init: true.
+    entrypoint: [tini, --, dida]
     command: [worker, --probe-port, "8081"]
     environment:
       DIDA_URL: host1
@@ -55,8 +56,7 @@ services:
 configs:
   # The server sees a change only after it is replaced with --force-recreate.
   settings:
-    content: |
-      # The server's dida.toml, for settings such as blobs and [backup].
+    file: compose.settings.toml
 
 volumes:
   host1:

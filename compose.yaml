@@ -43,7 +43,8 @@ services:
     build:
       context: examples/celery_shop
       additional_contexts: {dida: "service:host1"}
-    entrypoint: [dida]
+    # If your image lacks tini, write [dida] and add init: true.
+    entrypoint: [tini, --, dida]
     command: [worker, --probe-port, "8081"]
     environment:
       DIDA_URL: host1,host2,host3
@@ -63,12 +64,9 @@ services:
 configs:
   # A server sees a change only after it is replaced with --force-recreate.
   settings:
-    content: |
-      # The servers' dida.toml, for settings such as blobs and [backup].
+    file: compose.settings.toml
 
 volumes:
   host1:
   host2:
   host3:
-  # Only the compose.yaml of release 0.4.0 mounts this volume.
-  invitation:

@@ -129,3 +129,11 @@ def test_only_servers_get_the_passphrase_and_without_one_the_users_own_stays(giv
     for server in services.values():
         environment = environment_of(server, {"DIDA_SERVER_SECRET": "s", **given})
         assert environment.get("DIDA_BACKUP_PASSPHRASE") == (given.get("DIDA_BACKUP_PASSPHRASE") or None)
+
+
+def test_every_container_keeps_the_init_of_the_image():
+    entrypoint = Image.read().entrypoint
+    pods = (read_manifests()[kind]["spec"]["template"]["spec"] for kind in ("StatefulSet", "Deployment"))
+    commands = [pod["containers"][0]["command"] for pod in pods]
+    commands += (service.get("entrypoint", entrypoint) for service in services_of("compose.yaml").values())
+    assert all(command[:3] == ["tini", "--", "dida"] for command in commands)

@@ -39,7 +39,7 @@ from dida.supervisor.call_back import answering
 from dida.supervisor.generations import Exchange, node_folders
 from dida.supervisor.layout import in_cluster
 from dida.supervisor.reporter import Reporter
-from dida.supervisor.settings import SAVED_FLAGS, options_of, settings, worker_count
+from dida.supervisor.settings import SAVED_FLAGS, SERVERS_FLAG, options_of, settings, worker_count
 
 
 def join_with_nodes(
@@ -173,7 +173,8 @@ def _enrol(
 
     reporter.say(f"joined   as the {role} {name}")
     joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
-    if role == "server" and len(joined.intersection(machine.settings.servers)) == 2:
+    others_join_by_themselves = len(flags.get(SERVERS_FLAG, ())) > 2
+    if role == "server" and not others_join_by_themselves and len(joined.intersection(machine.settings.servers)) == 2:
         reporter.warn(founding.TWO_SERVERS)
 
 

@@ -67,7 +67,7 @@ spec:
       containers:
         - name: server
           image: registry.example.com/dida:1
-          command: [dida, server]
+          command: [tini, --, dida, server]
           workingDir: /var/lib/dida
           env:
             - name: POD_NAME

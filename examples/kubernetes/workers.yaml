@@ -29,7 +29,8 @@ spec:
       containers:
         - name: worker
           image: registry.example.com/shop:1
-          command: [dida, worker, --processes, "2", --probe-port, "8081"]
+          # If your image lacks tini, begin with dida.
+          command: [tini, --, dida, worker, --processes, "2", --probe-port, "8081"]
           env:
             - name: DIDA_URL
               value: dida-0.dida,dida-1.dida,dida-2.dida

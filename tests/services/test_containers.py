@@ -48,3 +48,11 @@ def test_the_lowest_cpu_quota_limits_the_cores(tmp_path, monkeypatch, group, fil
 def test_process_1_reaps_orphans_forwards_signals_and_keeps_the_exit_status():
     command = ["unshare", "--pid", "--kill-child", sys.executable, "-c", FIRST_PROCESS]
     assert subprocess.run(command, timeout=60, check=False).returncode == 7
+
+
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="a PID namespace needs root")
+def test_process_1_ends_at_a_sigterm_during_its_imports(tmp_path):
+    (tmp_path / "dida").write_text("import os, signal, dida.cli; os.kill(1, signal.SIGTERM)")
+    command = ["unshare", "--pid", "--kill-child", sys.executable, "-P", tmp_path / "dida"]
+    assert subprocess.run(command, timeout=60, check=False).returncode == 143

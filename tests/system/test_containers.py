@@ -1,4 +1,4 @@
-"""The Kubernetes and Compose files, played in namespaces. `make chaos SCENARIO=containers` runs all of it."""
+"""What `make containers` cannot play on an engine, imitated in namespaces: `make chaos SCENARIO=kubernetes`."""
 
 import json
 import os
@@ -13,7 +13,6 @@ from collections import Counter
 from contextlib import closing
 
 import pytest
-import yaml
 from attrs import evolve
 
 from tests.support.containers.compose import Compose
@@ -244,48 +243,11 @@ def test_the_whole_scenario_on_kubernetes(runtime, secrets):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("file", "names"), [("compose.yaml", SERVERS), ("compose.single.yaml", SERVERS[:1])])
-def test_compose_needs_only_the_secrets(runtime, secrets, file, names):
-    compose = Compose(runtime, ROOT / file, secrets)
-    for _ in ("founding", "restart"):
-        *servers, worker = compose.up(*names, "worker")
-        assert worker.output_of("python", "-c", PLACE_ORDER) == "paid 13"
-        await_health(servers[0])
-        stop(worker)
-        stop(*servers)
-
-
-@pytest.mark.long
-def test_one_server_recovers_from_the_backup_that_the_guide_sets_up(runtime, secrets):
-    guide = (ROOT / "docs/guide/clusters.md").read_text().partition("### Start with one server")[2]
-    changes = yaml.safe_load(re.search(r"```yaml\n(.*?)```", guide, re.DOTALL)[1])
-    file = yaml.safe_load((ROOT / "compose.single.yaml").read_text())
-    file["services"]["host1"] |= changes.pop("services")["host1"]
-    variables = secrets | {"DIDA_BACKUP_PASSPHRASE": "correct horse"}
-    compose = Compose(runtime, runtime.file(yaml.safe_dump(file | changes)), variables)
-    listing = re.search(r"exec host1 (.*)", guide)[1].split()
-
-    (server,) = compose.up("host1")
-    server.await_condition("has a backup with keys", lambda: "yes" in server.exec(*listing).stdout.split())
-    server.output_of("dida", "put", "witness", "kept")
-    server.output_of("dida", "backup", "create", listing[-1])
-    stop(server)
-    shutil.rmtree(runtime.folder / "host1")
-
-    assert_refused(compose.start("host1"), "dida recover")
-    recovery = compose.start(*re.search(r"run --rm (.*)", guide)[1].split())
-    assert recovery.wait() == 0, recovery.logs()
-    server, worker = compose.up("host1", "worker")
-    assert server.output_of("dida", "get", "witness") == "kept"
-    assert worker.output_of("python", "-c", PLACE_ORDER) == "paid 13"
-    await_health(server)
-
-
-@pytest.mark.long
 def test_a_cluster_from_the_previous_compose_file_starts_under_this_one(runtime, secrets):
     release = check_out("b2c9b1c", runtime.folder)
     subprocess.run([sys.executable, "-m", "compileall", "-q", release / "dida"], check=True)
     previous = Compose(runtime, release / "compose.yaml", {}, source=release)
+    runtime.volume("invitation", 1000, 1000, 0o700)  # as the image of that release would have it
     (first,) = previous.up("host1")
     invitation = first.output_of("dida", "invite", "--role", "server", "-o", "value")
     first.output_of("tee", "/run/invitation/token", input=invitation)

@@ -63,7 +63,7 @@ year: $(READY) ## resize, damage, lose and recover a cluster under load (needs r
 	$(compile)
 	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
 
-containers: $(READY) ## play the Kubernetes manifests and the Compose files under load (needs root and bubblewrap; 5 minutes)
+kubernetes: $(READY) ## play the Kubernetes manifests under load (needs root, bubblewrap and tini; 5 minutes)
 	$(compile)
 	@$(BIN)/pytest -v --fail-on-skip -m "not smoke" tests/system/test_containers.py
 

@@ -20,7 +20,10 @@ def listed_servers() -> tuple[str, ...]:
     """Return the names in DIDA_SERVERS. Raises UserError."""
     text = os.environ.get(SERVERS, "").strip()
     if not text:
-        raise UserError(f"{SERVERS} is not set: list the host names of all servers, as in {SERVERS}=a,b,c")
+        raise UserError(
+            f"{SERVERS} is not set: list the host names of all servers, as in {SERVERS}=a,b,c."
+            " For a first try, start compose.single.yaml from DIDA's source directory"
+        )
     names = tuple(parse_host_name(each, SERVERS) for each in text.split(","))
     for name in names:
         if names.count(name) > 1:

@@ -39,16 +39,13 @@ class Compose:
             self._await_health(self._file["services"][name], container)
         return containers
 
-    def start(self, name, *arguments):
-        """Start a container. Any arguments replace its command, as with `docker compose run`."""
+    def start(self, name):
         service = self._file["services"][name]
-        if arguments:
-            service = service | {"command": list(arguments)}
         build = service["build"]
         image = Image.read(ROOT / (build if isinstance(build, str) else build["context"]))
         image = evolve(image, source=self._source)
         for config in service.get("configs", []):
-            content = self._file["configs"][config["source"]]["content"]
+            content = (ROOT / self._file["configs"][config["source"]]["file"]).read_text()
             image = image.with_files({config["target"]: self._runtime.file(content)})
         volumes = {"/tmp": self._runtime.temporary_directory()}
         for mount in service.get("volumes", []):
