@@ -137,3 +137,21 @@ def test_every_container_keeps_the_init_of_the_image():
     commands = [pod["containers"][0]["command"] for pod in pods]
     commands += (service.get("entrypoint", entrypoint) for service in services_of("compose.yaml").values())
     assert all(command[:3] == ["tini", "--", "dida"] for command in commands)
+
+
+def test_the_image_installs_its_init_and_runs_a_server_by_default():
+    """`dida up` would listen on loopback, where a published port reaches nothing."""
+    text = (ROOT / "Dockerfile").read_text()
+    assert re.search(r"^RUN .*apt-get install [^&]* tini\b", text, re.MULTILINE)
+    assert re.findall(r"^CMD (.+)", text, re.MULTILINE) == ['["server"]']
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "compose.single.yaml"])
+def test_every_server_mounts_the_settings_file_as_its_dida_toml(name):
+    """On podman, the data volume hides a config that has `content`, so no backup would be made."""
+    definition = yaml.safe_load((ROOT / name).read_text())
+    assert definition["configs"] == {"settings": {"file": "compose.settings.toml"}}
+    assert (ROOT / "compose.settings.toml").is_file()
+    del definition["services"]["worker"]
+    for server in definition["services"].values():
+        assert server["configs"] == [{"source": "settings", "target": f"{Image.read().directory}/dida.toml"}]

@@ -56,3 +56,16 @@ def test_process_1_ends_at_a_sigterm_during_its_imports(tmp_path):
     (tmp_path / "dida").write_text("import os, signal, dida.cli; os.kill(1, signal.SIGTERM)")
     command = ["unshare", "--pid", "--kill-child", sys.executable, "-P", tmp_path / "dida"]
     assert subprocess.run(command, timeout=60, check=False).returncode == 143
+
+
+def test_importing_the_commands_leaves_sigterm_alone_in_other_processes(tmp_path):
+    (tmp_path / "dida").write_text("import signal, dida.cli; assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL")
+    assert subprocess.run([sys.executable, "-P", tmp_path / "dida"], timeout=60, check=False).returncode == 0
+
+
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="a PID namespace needs root")
+def test_an_application_that_is_process_1_keeps_its_handler_of_sigterm():
+    code = "import os, signal; signal.signal(signal.SIGTERM, lambda *_: os._exit(7)); import dida.cli; os.kill(1, 15)"
+    command = ["unshare", "--pid", "--kill-child", sys.executable, "-c", code]
+    assert subprocess.run(command, timeout=60, check=False).returncode == 7

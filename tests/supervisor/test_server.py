@@ -1,5 +1,6 @@
 """`dida server` before its nodes start: its name, its inquiries, and founding on real directories."""
 
+import os
 import shutil
 import subprocess
 from contextlib import closing
@@ -7,6 +8,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from threading import Event, Timer
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec import to_builtins
@@ -25,11 +27,12 @@ from dida.protocols.wire.backups import Setup
 from dida.protocols.wire.cluster import ClusterSettings, Ports
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.servers import ServerList
+from dida.supervisor import joining
 from dida.supervisor.backup.repository import Manifest, Repository
 from dida.supervisor.founding import mark
 from dida.supervisor.generations import Exchange
 from dida.supervisor.roster import CopyRoster
-from dida.supervisor.server import names
+from dida.supervisor.server import names, serving
 from dida.supervisor.server.bootstrap import Bootstrap
 from dida.supervisor.server.port import Cipher, ServerPort, inquire
 from dida.supervisor.server.volume import Volume
@@ -255,3 +258,48 @@ def test_a_member_waits_for_a_silent_server_only_if_its_answer_matters():
         assert not answered.is_set()
     Timer(0.2, answered.set).start()
     assert "another cluster" in start_first(b=MEMBER, c=late_stranger)[1]
+
+
+@pytest.mark.parametrize(
+    ("is_owner", "mount_flags", "advice"),
+    [
+        (False, 0, "start the container with --user {owner}$"),
+        (False, os.ST_RDONLY, "read-only"),
+        (True, 0, "read-only"),
+    ],
+)
+def test_a_server_says_what_its_unwritable_volume_needs(tmp_path, monkeypatch, is_owner, mount_flags, advice):
+    owner = tmp_path.stat().st_uid
+    system = SimpleNamespace(
+        **vars(os)
+        | {
+            "access": lambda path, mode: not mode & os.W_OK,
+            "geteuid": lambda: owner if is_owner else owner + 1,
+            "statvfs": lambda path: SimpleNamespace(f_flag=mount_flags),
+        }
+    )
+    monkeypatch.setattr(serving, "os", system)
+    monkeypatch.setattr(serving, "refuse_second_system", lambda folder: pytest.fail("the server goes on"))
+    with pytest.raises(UserError, match=advice.format(owner=owner)):
+        serving.serve(tmp_path / ".dida", SERVERS, SECRET, "", RecordingReporter())
+
+
+@pytest.mark.parametrize(("listed", "is_advised"), [(SERVERS, False), (SERVERS[:2], True), (None, True)])
+def test_the_second_server_advises_a_third_unless_one_is_listed(monkeypatch, listed, is_advised):
+    cluster = ClusterSettings(listed or SERVERS[:2], Ports(), 1)
+    members = {name: SimpleNamespace(name=name, role="server") for name in SERVERS[:2]}
+    folder = SimpleNamespace(roster=lambda: SimpleNamespace(active=lambda: members))
+    membership = MagicMock()
+    membership.introduction_of.return_value = SimpleNamespace(
+        servers=cluster.servers, ports=cluster.ports, workers=1, authority="", numbered=cluster.numbered
+    )
+    membership.join.return_value.settings = cluster
+    monkeypatch.setattr(joining, "membership", membership)
+    for name in ("_replacing", "_adopt_generation", "answering"):
+        monkeypatch.setattr(joining, name, MagicMock())
+    for name in ("listening_address", "check_data_of_joiner", "check_ports"):
+        monkeypatch.setattr(joining.founding, name, MagicMock())
+    flags = {"host": "b"} | ({SERVERS_FLAG: listed} if listed else {})
+    reporter = RecordingReporter()
+    joining._enrol(folder, Address("a", 1), "token", "server", flags, reporter, must_be_reached=False)
+    assert ("add a third" in str(reporter.warnings)) == is_advised
