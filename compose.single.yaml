@@ -54,7 +54,7 @@ services:
     stop_grace_period: 62m
 
 configs:
-  # The server sees a change only after it is replaced with --force-recreate.
+  # The server reads this file when it starts. After a change, replace it with --force-recreate.
   settings:
     file: compose.settings.toml
 

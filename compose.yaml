@@ -62,7 +62,7 @@ services:
     stop_grace_period: 62m
 
 configs:
-  # A server sees a change only after it is replaced with --force-recreate.
+  # A server reads this file when it starts. After a change, replace one at a time with --force-recreate.
   settings:
     file: compose.settings.toml
 

@@ -263,7 +263,7 @@ def test_a_member_waits_for_a_silent_server_only_if_its_answer_matters():
 @pytest.mark.parametrize(
     ("is_owner", "mount_flags", "advice"),
     [
-        (False, 0, "start the container with --user {owner}$"),
+        (False, 0, "belongs to user {owner}, .* chown -R {user} "),
         (False, os.ST_RDONLY, "read-only"),
         (True, 0, "read-only"),
     ],
@@ -280,7 +280,7 @@ def test_a_server_says_what_its_unwritable_volume_needs(tmp_path, monkeypatch, i
     )
     monkeypatch.setattr(serving, "os", system)
     monkeypatch.setattr(serving, "refuse_second_system", lambda folder: pytest.fail("the server goes on"))
-    with pytest.raises(UserError, match=advice.format(owner=owner)):
+    with pytest.raises(UserError, match=advice.format(owner=owner, user=owner + 1)):
         serving.serve(tmp_path / ".dida", SERVERS, SECRET, "", RecordingReporter())
 
 

@@ -32,8 +32,8 @@ SERVICE_LINKS = {"DIDA_PORT": "tcp://10.77.0.250:2000", "DIDA_SERVICE_HOST": "10
 
 @pytest.fixture
 def runtime(tmp_path):
-    if os.geteuid() != 0 or shutil.which("bwrap") is None:
-        pytest.skip("it needs root and bubblewrap")
+    if os.geteuid() != 0 or not all(map(shutil.which, ("bwrap", "tini"))):
+        pytest.skip("it needs root, bubblewrap and tini")
     try:
         created = Runtime(tmp_path)
     except Unmakeable as error:

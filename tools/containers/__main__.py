@@ -7,6 +7,8 @@ and micromamba, and keeps its downloads in build/containers.
 from __future__ import annotations
 
 import argparse
+import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -14,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from tools.containers import downloads
 from tools.containers.chapters import CHAPTERS, Stage
-from tools.containers.engine import Engine, Failed, installed_engine, run
+from tools.containers.engine import Engine, Failed, installed_engine, run, say
 from tools.containers.own_engine import own_engine, run_in_namespaces
 from tools.containers.projects import built
 from tools.harness.nodes import ROOT
@@ -28,12 +30,12 @@ BASE_FILES = ROOT / "build/containers/base"
 
 def play(engine: Engine, folder: Path, chapters: list[str]) -> None:
     """Build the images of both releases, and play the chapters. Raises Failed."""
-    print(f"building the images on {engine('--version').stdout.strip()}", flush=True)
+    say(f"building the images on {engine('--version').stdout.strip()}")
     with built(engine, folder / "current", folder) as current, built(engine, folder / "release", folder) as previous:
         for name in chapters:
             began = time.monotonic()
             CHAPTERS[name](Stage(engine, folder, current, previous))
-            print(f"ok {time.monotonic() - began:4.0f} s  {CHAPTERS[name].__doc__}", flush=True)
+            say(f"ok {time.monotonic() - began:4.0f} s  {CHAPTERS[name].__doc__}")
 
 
 def prepare_and_play(folder: Path, chapters: list[str]) -> int:
@@ -48,7 +50,7 @@ def prepare_and_play(folder: Path, chapters: list[str]) -> int:
         play(engine, folder, chapters)
         return 0
 
-    print("no engine reaches a registry, so podman runs with a stand-in for the base image", flush=True)
+    say("no engine reaches a registry, so podman runs with a stand-in for the base image")
     downloads.get_engine(PODMAN)
     downloads.get_base_files(BASE_FILES, (source / "requirements/image.lock" for source in (ROOT, previous)))
     return run_in_namespaces([sys.executable, "-m", "tools.containers", "--in-namespaces", folder, *chapters])
@@ -62,6 +64,10 @@ def main() -> int:
     given = options.parse_args()
     if unknown := set(given.chapters) - CHAPTERS.keys():
         options.error(f"there is no chapter {min(unknown)}")
+    for name in [name for name in os.environ if name.startswith(("COMPOSE_", "DIDA_"))]:
+        del os.environ[name]  # they would override the projects' own files
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)  # so that the containers are removed
     try:
         if given.in_namespaces:
             with own_engine(PODMAN, BASE_FILES, given.in_namespaces) as engine:
@@ -70,7 +76,7 @@ def main() -> int:
         with TemporaryDirectory(prefix="dida-containers-") as folder:
             return prepare_and_play(Path(folder), given.chapters or list(CHAPTERS))
     except Failed as problem:
-        print(problem, *getattr(problem, "__notes__", ()), sep="\n", file=sys.stderr)
+        say("\n".join([str(problem), *getattr(problem, "__notes__", ())]))
         return 1
 
 

@@ -7,10 +7,11 @@ import re
 import shlex
 import time
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import yaml
 
+from dida.protocols.wire.live import LEDGER_FORMAT
 from tools.containers.engine import Engine, Failed
 from tools.containers.projects import SETTINGS_FILE, Project, Release, wait_until
 from tools.harness.nodes import ROOT
@@ -53,6 +54,15 @@ def _check_work(project: Project, server: str) -> None:
     expect(project.output_of(server, "dida get witness") == "kept", "a record is kept")
 
 
+def _nodes(project: Project) -> list[dict[str, Any]]:
+    nodes: list[dict[str, Any]] = json.loads(project.output_of("host1", "dida status -o json"))["nodes"]
+    return nodes
+
+
+def _formats_in_use(project: Project) -> set[int | None]:
+    return {node.get("format_in_use") for node in _nodes(project)}
+
+
 def first_contact(stage: Stage) -> None:
     """The image's default command and a foreign volume each give advice."""
     done = stage.engine("run", "--rm", stage.current.server, check=False)
@@ -74,6 +84,8 @@ def stop_during_start(stage: Stage) -> None:
             began = time.monotonic()
             stage.engine("stop", "-t", str(2 * MAX_STOP_SECONDS), container)
             expect(time.monotonic() - began < MAX_STOP_SECONDS, "the worker ends at its first SIGTERM")
+            status = stage.engine("inspect", "--format", "{{.State.ExitCode}}", container).stdout.strip()
+            expect(status in ("0", "143"), "the SIGTERM has ended the worker", project.logs())
 
 
 def one_server(stage: Stage) -> None:
@@ -111,10 +123,11 @@ def three_servers(stage: Stage) -> None:
     with Project(stage.engine, stage.current, "compose.yaml", stage.folder) as project:
         project.compose(UP)
         project.await_health("host1")
-        expect("add a third" not in project.logs(), "no server advises adding a third")
+        logs = project.logs()
+        expect("as the server" in logs and "add a third" not in logs, "servers join without advising a third", logs)
         project.output_of("host1", "dida put witness kept")
 
-        nodes = json.loads(project.output_of("host1", "dida status -o json"))["nodes"]
+        nodes = _nodes(project)
         leader = next(name for node in nodes for name in SERVERS if node.get("leading") and name in node["url"])
         other = next(name for name in SERVERS if name != leader)
         project.compose(f"kill {leader}")
@@ -152,7 +165,7 @@ def rolling_update(stage: Stage) -> None:
         project.compose(workers)
         _check_work(project, "host1")
         project.await_health("host1")
-        wait_until("the ledger has the new format", lambda: " waits " not in project.output_of("host1", "dida status"))
+        wait_until("the ledger has the new format", lambda: LEDGER_FORMAT in _formats_in_use(project))
 
 
 CHAPTERS = {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,6 +17,12 @@ COMMAND_TIMEOUT = 900.0
 
 class Failed(Exception):
     """A command or a check has failed. The text says which."""
+
+
+def say(text: str) -> None:
+    """Print a line at once."""
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
 
 
 def run(*words: str | Path, folder: Path | None = None, check: bool = True) -> subprocess.CompletedProcess[str]:
@@ -54,6 +61,11 @@ def installed_engine() -> Engine | None:
     """Return the machine's own engine, if it has one with Compose that can get the base image."""
     for program in filter(shutil.which, ("docker", "podman")):
         probes = (("info",), ("compose", "version"), ("pull", f"docker.io/library/{BASE_IMAGE}"))
-        if all(run(program, *probe, check=False).returncode == 0 for probe in probes):
-            return Engine(program, (program, "compose"), ("--format", "docker") if program == "podman" else ())
+        try:
+            for probe in probes:
+                run(program, *probe)
+        except Failed as problem:
+            say(f"{program} is left aside: {str(problem).strip().splitlines()[-1]}")
+        else:
+            return Engine(program, (program, "compose"), ("--format", "docker") if program == "podman" else ("--load",))
     return None

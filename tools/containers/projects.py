@@ -80,7 +80,6 @@ class Project:
     def take(self, release: Release) -> None:
         """Use a release's files from now on, and its images in place of builds."""
         definition = yaml.safe_load((release.source / self.file.name).read_text())
-        definition["name"] = self.name
         for name, service in definition["services"].items():
             del service["build"]
             service["image"] = release.worker if name == "worker" else release.server
@@ -91,12 +90,11 @@ class Project:
             shutil.copy(release.source / SETTINGS_FILE, self.folder)
 
     def compose(self, line: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        """Run `docker compose LINE`. A command from the manual may repeat the options for the files."""
+        """Run `docker compose LINE`. The options for the files are added unless it has them."""
         words = shlex.split(line.strip().removeprefix("docker compose"))
-        while words[0] in ("--file", "--env-file"):
-            del words[:2]
-        files = ("--file", self.file, "--env-file", "dida.env")
-        return run(*self.engine.compose, *files, *words, folder=self.folder, check=check)
+        files = ("--file", self.file.name) * ("--file" not in words)
+        files += ("--env-file", "dida.env") * ("--env-file" not in words)
+        return run(*self.engine.compose, "--project-name", self.name, *files, *words, folder=self.folder, check=check)
 
     def output_of(self, service: str, command: str) -> str:
         """Run a command in a service's container, and return what it prints."""

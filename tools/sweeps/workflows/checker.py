@@ -157,6 +157,8 @@ class Checker:
         played = self._played
         if "drop" in played.accepted or not (self._is_redone or played.accepted & {"leader", "upgrade"}):
             return
+        if {"total.delay", "now"} <= self._kinds and CANCELLED in played.redos:
+            return  # a redone call waits for its delay again, and the twin's retry does not
         twin = play(self._case, played.redos, self._start)
         if self._has_changed:
             yield from self._check_against_fixed_code(twin)

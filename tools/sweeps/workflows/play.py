@@ -32,7 +32,7 @@ class Played:
     redos: list[str] = Factory(list)
     """For each redo, the phase in which it found the workflow, or an empty string if it was refused."""
     has_lost_runs: bool = False
-    """True if the worker was away for so long that a failed call's run may be gone before its workflow has failed."""
+    """True if a week has passed between the failures of a call and of its workflow, so the call's run may be gone."""
     phase: str = ""
     reason: str = ""
     result: str | None = None
@@ -154,6 +154,8 @@ class _Player:
     def _week(self, _: None) -> None:
         self._played.has_lost_runs |= self._workers.are_away
         for _day in range(8):
+            has_failed_call = any(job.phase == FAILED for job in self._scheduler.ledger.jobs.all.values())
+            self._played.has_lost_runs |= has_failed_call and self._phase not in ENDED
             if self._phase not in ENDED:  # or else it would be deleted
                 self._d.advance(DAY)
 
