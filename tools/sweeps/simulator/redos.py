@@ -16,6 +16,8 @@ from tools.sweeps.simulator.runs import SimulatedRuns
 
 MAX_REDOS = 3
 PAUSES = (0.0, 0.3, 1.0, 3.0)
+CLIENT_SESSION = "0" * 16
+"""Makes an id look generated, as that of a client is. Only then is a refusal remembered for a late copy."""
 
 
 class RedoClients:
@@ -42,7 +44,7 @@ class RedoClients:
 
     def _redo(self, run: str, left: int) -> None:
         if left:
-            request = Redo(run, id=f"redo-{left}", tasks=("own",), signals="drop")
+            request = Redo(run, id=f"{CLIENT_SESSION}:{left}", tasks=("own",), signals="drop")
             self._submit(request, partial(self._on_redone, run, left), self._world.rng.choice(PAUSES))
         else:
             end = partial(self._submit, Signal(run, "end", "yes", id="end"), lambda reply: None, 0.0)
