@@ -25,6 +25,9 @@ from dida.functions.warnings import log_warning
 Prepare = Callable[[Any], Any]
 MIN_PYDANTIC_VERSION = (2, 9)
 
+TIME_ZONE_KEYWORD = "x-time-zone"
+"""In a JSON Schema, it is true if a time must have a zone, and false if it must have none."""
+
 Schema = Mapping[str, Any]
 """A node of a pydantic core schema."""
 
@@ -91,13 +94,26 @@ def _warn_if_too_old() -> None:
         log_warning(problem)
 
 
+@cache
+def _schema_generator() -> type:
+    """Return a generator of JSON Schemas that also says whether a datetime must have a time zone."""
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class WithTimeZones(GenerateJsonSchema):
+        def datetime_schema(self, schema: Any) -> dict[str, Any]:
+            rule = schema.get("tz_constraint")
+            return super().datetime_schema(schema) | ({} if rule is None else {TIME_ZONE_KEYWORD: rule != "naive"})
+
+    return WithTimeZones
+
+
 class Adapter:
     """Wraps pydantic's `TypeAdapter` for one annotation, and can adapt JSON data to the keys that it reads."""
 
     def __init__(self, annotation: Any) -> None:
         _warn_if_too_old()
         self._adapter = sys.modules["pydantic"].TypeAdapter(annotation)
-        self.schema = partial(self._adapter.json_schema)
+        self.schema = partial(self._adapter.json_schema, schema_generator=_schema_generator())
         self.to_data = partial(self._adapter.dump_python, mode="json", by_alias=True, round_trip=True, warnings=False)
 
     @cached_property
