@@ -41,7 +41,8 @@ class StepErrors:
         for error in reversed(self._errors):
             described = raised(error)
             if isinstance(reported, RunFailed):
-                if described.text in reported.reason and (described.coded or described.kind in reported.reason):
+                is_quoted = any(each.text in reported.reason for each in (described, described.without_end()))
+                if is_quoted and (described.coded or described.kind in reported.reason):
                     return error
             elif raised(reported).reason == described.reason:
                 return error

@@ -92,3 +92,26 @@ def test_a_workflow_that_release_0_6_left_without_a_mark_gets_it_on_loading(d, t
 
     scheduler.crash()
     assert scheduler.ledger.jobs.all[run.id].failure.sensitive == (task is refuse)
+
+
+@pytest.mark.parametrize("is_flow", [False, True])
+def test_the_end_of_a_long_error_does_not_show_the_end_of_a_quoted_one(d, is_flow):
+    secret = f"{'account ' * 30}{MARKER}"
+
+    @dida.operator(sensitive=True, retries=0)
+    def log_in() -> None:
+        raise ValueError(secret)
+
+    @dida.operator
+    def task() -> None:
+        raise LookupError(f"{'padding ' * 2000}{d.submit(log_in).outcome().reason}")
+
+    @dida.flow
+    async def workflow(flow) -> None:
+        try:
+            await flow.call(log_in)
+        except dida.StepFailed as problem:
+            raise LookupError(f"{'padding ' * 2000}{problem}") from None
+
+    assert "LookupError" in d.submit(workflow if is_flow else task).outcome().reason
+    assert MARKER not in shown(d)
