@@ -50,6 +50,11 @@ class Deployments:
         """The code version that new runs get. It is empty if workers use their own folders."""
         return self.rollout.history[-1] if self.rollout.history else ""
 
+    @property
+    def previous(self) -> str | None:
+        """The version that a rollback makes current, if any. It is empty for the workers' own folders."""
+        return self.rollout.history[-2] if len(self.rollout.history) > 1 else None
+
     def upload(self, version: str, index: int, data: bytes) -> None:
         """Store one part of a bundle, unless that version is already stored as a deployment. Raises Unavailable."""
         self._unused.discard(version)
@@ -101,7 +106,7 @@ class Deployments:
         """Return True if `change` would make a bundle current."""
         if self.is_repeat(request):
             return False
-        return any(self.rollout.history[-2:-1]) if request.action == "rollback" else request.action == "set"
+        return bool(self.previous) if request.action == "rollback" else request.action == "set"
 
     def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
         """Deploy a checked bundle, roll back, or return to the workers' own folders. Raises BadRequest."""
@@ -111,13 +116,14 @@ class Deployments:
         version = request.version or ""
         if request.action == "set":
             manifest = manifest or Manifest()
-            self._table.put(Bundle(version, self.verify(version), now, manifest))
+            stored = self.bundles.get(version) if request.may_go_back else None
+            self._table.put(Bundle(version, self.verify(version), stored.deployed if stored else now, manifest))
             self._uploads.pop(version, None)
             self._announce(version, manifest)
             self._jobs.task_queues.limit(request.queues)
             rollout.known = tuple(dict.fromkeys((*rollout.known, *self.bundles)))[-MAX_KNOWN:]
         if request.action == "rollback":
-            if len(rollout.history) < 2:
+            if self.previous is None:
                 raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")
             rollout.undone, rollout.history = self.current, rollout.history[:-1]
         elif request.may_go_back and version in rollout.history[:-1] and version != self.current:
