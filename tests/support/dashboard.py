@@ -1,6 +1,7 @@
 """A system that `dida up` has started with its default settings, and a browser on its dashboard."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from playwright.sync_api import expect
 
 from dida.client.sync import connect
 from tools.harness.chromium import chromium
-from tools.harness.nodes import environment, free_port
+from tools.harness.nodes import environment, free_port, until
 from tools.harness.secured import SECURED
 
 MARKS = [
@@ -26,9 +27,10 @@ PATIENCE = 20_000
 
 
 @contextmanager
-def running(folder, *options):
+def running(folder, *options, modules=("dashboard_operators.py",)):
     (folder / "operators").mkdir()
-    shutil.copy(Path(__file__).with_name("dashboard_operators.py"), folder / "operators")
+    for name in modules:
+        shutil.copy(Path(__file__).with_name(name), folder / "operators")
 
     def dida(*words, may_fail=False):
         command = [sys.executable, "-m", "dida.cli.main", *words]
@@ -39,7 +41,7 @@ def running(folder, *options):
     try:
         state = json.loads((folder / ".dida/system.json").read_text())
         with connect(*state["urls"]) as d, chromium() as browser:
-            yield SimpleNamespace(d=d, dida=dida, browser=browser, url=state["http"])
+            yield SimpleNamespace(d=d, dida=dida, browser=browser, url=state["http"], folder=folder)
     finally:
         dida("down", may_fail=True)  # a test may have stopped it
 
@@ -61,6 +63,19 @@ def opened(system):
 
 def button(page, name):
     return page.get_by_role("button", name=name, exact=True)
+
+
+def start(page, d):
+    """Submit the form, and return its run."""
+    button(page, "Start run").click()
+    page.wait_for_url(re.compile("/runs/"))
+    return d.find(page.url.rpartition("/")[2])
+
+
+def waiting(run):
+    """Return a workflow's run once it waits for a signal."""
+    until("it waits", lambda: "signals" in run.status())
+    return run
 
 
 def node(system, id):

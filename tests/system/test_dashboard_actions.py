@@ -415,7 +415,7 @@ def test_schedules_are_paged_and_a_runner_pauses_its_own(system, visit):
         expect(page.get_by_role("row", name="many:100")).to_contain_text("paused")
         check_accessibility(page)
         page.get_by_label("Begins with").fill("night")
-        expect(button(page, "Pause nightly")).to_be_disabled()
+        expect(button(page, "Run now: nightly")).to_be_disabled()
         for name in names:
             runner.delete_schedule(name)
 

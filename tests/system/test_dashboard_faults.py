@@ -6,7 +6,7 @@ from datetime import date
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.dashboard import MARKS, button, node, opened, running
+from tests.support.dashboard import MARKS, button, node, opened, running, start
 from tools.harness.nodes import until
 
 pytestmark = MARKS
@@ -38,13 +38,6 @@ def failed(d, why="", **options):
     run = d.options(durable=True, **options).submit("fail", why)
     assert run.outcome().state == "failed"
     return run
-
-
-def start(page, d):
-    """Submit the form, and return its run."""
-    button(page, "Start run").click()
-    page.wait_for_url(re.compile("/runs/"))
-    return d.find(page.url.rpartition("/")[2])
 
 
 def click_again(page, target):

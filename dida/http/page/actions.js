@@ -2,6 +2,7 @@
 import { get, signIn, signOut } from "./api.js";
 import { dialog, h, render } from "./dom.js";
 import { refresh } from "./poll.js";
+import { problem } from "./ui.js";
 
 let permissions = null; // while unknown, the gateway's refusal has to do
 
@@ -33,11 +34,20 @@ export function notify(text, bad = false) {
   if (text && !bad) dismissal = setTimeout(notify, 8000, "");
 }
 
-/** Return an event handler that runs `work`, ignores double clicks, and announces the text or error that results. */
+const DOUBLE_PRESS = 800; // milliseconds within which a key's second press belongs to the same gesture, as with clicks
+let press = {}; // the latest one, until the user types or points
+let lastActor = null;
+addEventListener("keydown", ({ key, repeat, timeStamp }) => {
+  press = { key, timeStamp, isSecond: repeat || (key === press.key && timeStamp < press.timeStamp + DOUBLE_PRESS) };
+}, { capture: true });
+for (const kind of ["pointerdown", "input"]) addEventListener(kind, () => { press = {}; }, { capture: true });
+
+/** Return an event handler that runs `work` once per gesture, and announces the text or error that results. */
 export const performing = (work) => async (event) => {
   event.preventDefault();
   const target = event.currentTarget;
-  if (target.hasAttribute("aria-busy") || event.detail > 1) return;
+  if (target.hasAttribute("aria-busy") || event.detail > 1 || (press.isSecond && target === lastActor)) return;
+  lastActor = target;
   target.setAttribute("aria-busy", "true");
   try {
     notify(await work(target));
@@ -47,5 +57,18 @@ export const performing = (work) => async (event) => {
   target.removeAttribute("aria-busy");
   refresh();
 };
+
+/** Show a form until `attempt` accepts what it holds, and return the result. A refusal shows in the form. Closing gives "". */
+export async function untilAccepted(title, verb, fields, attempt) {
+  for (let refusal; await dialog(title, verb, fields, refusal && problem(refusal)); ) {
+    try {
+      return await attempt();
+    } catch (caught) {
+      if (caught.status !== 400) throw caught;
+      refusal = caught;
+    }
+  }
+  return "";
+}
 
 export const action = (text, role, work, properties) => button(text, performing(work), { "data-key": text, ...properties, ...needs(role) });

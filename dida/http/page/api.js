@@ -16,7 +16,9 @@ export function search(parameters) {
 }
 
 /** An error's text for a person, in place of the advice to a program. */
-function sentence({ code, detail, id }) {
+function sentence(status, { code, detail, id }) {
+  if (status === 401) return "Sign in to see this.";
+  if (code === "no-such-record") return "There is no such record. It may have been deleted.";
   if (code === "no-such-run") return detail.replace(/^no-such-run: (\S+)$/, "There is no run $1. Check its id: it may also have been deleted, or have expired.").replace(/^no-such-run: /, "Run ");
   if (id && detail.endsWith(`Idempotency-Key: ${id}`)) return "The system did not confirm this. It may still take effect, so look again before you repeat it.";
   return detail;
@@ -25,7 +27,7 @@ function sentence({ code, detail, id }) {
 /** An error response, with its `status` and `code`. */
 export class Refusal extends Error {
   constructor(status, members) {
-    super(sentence(members) ?? `the gateway replied ${status}`);
+    super(sentence(status, members) ?? `the gateway replied ${status}`);
     this.status = status;
     this.code = members.code;
   }
@@ -60,6 +62,10 @@ export async function get(url, signal) {
 /** Parse JSON. Integers that are too long for JavaScript keep their digits when they are written as JSON again. */
 export const exactly = (text) => JSON.parse(text, (key, found, context) => (typeof found === "number" && Math.abs(found) > Number.MAX_SAFE_INTEGER && context ? JSON.rawJSON(context.source) : found));
 
+const KEY_PREFIX = "dashboard-";
+/** Whether an idempotency key is one that this dashboard has made up. A gateway may have put the caller's name in front. */
+export const isOwnKey = (key) => new RegExp(`${KEY_PREFIX}\\d+(-\\d+){3}$`).test(key);
+
 let unanswered = null;
 addEventListener("popstate", () => { unanswered = null; });
 
@@ -70,7 +76,7 @@ addEventListener("popstate", () => { unanswered = null; });
 export async function post(url, members = {}, seen = "") {
   const body = JSON.stringify(members);
   const action = `${url} ${body} ${seen}`;
-  const key = unanswered?.action === action ? unanswered.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const key = unanswered?.action === action ? unanswered.key : KEY_PREFIX + crypto.getRandomValues(new Uint32Array(4)).join("-");
   const headers = { "Content-Type": "application/json", "Idempotency-Key": key };
   unanswered = null;
   try {
@@ -90,7 +96,7 @@ export function set(url, members) {
 /** Send a protocol line to a node, and return its reply without the `ok`. */
 export async function tell(node, line) {
   const { line: reply } = await set("v1/lines", { node, line });
-  if (reply.startsWith("error ")) throw new Refusal(400, { detail: reply.slice(6) });
+  if (reply.startsWith("error ")) throw new Refusal(400, { detail: reply.slice(6), code: reply.split(/[ :]/)[1] });
   return reply.replace(/^(ok|no) ?/, "");
 }
 

@@ -53,26 +53,32 @@ function patch(old, fresh) {
   return old;
 }
 
-// The first click of a double click may open or close a dialog, or move a row. The second must not hit what has appeared.
+// The first click of a double click may open or close a dialog, or move a row. The second must not hit what has appeared,
+// nor submit a form again.
 let firstClicked = null;
 addEventListener("click", (event) => {
   const control = event.target.closest?.("a, button, input, label");
   if (event.detail === 1) firstClicked = control;
-  if (event.detail < 2 || !control || control.contains(firstClicked) || firstClicked?.contains(control)) return;
+  if (event.detail < 2 || !control) return;
+  if (control.type !== "submit" && (control.contains(firstClicked) || firstClicked?.contains(control))) return;
   event.preventDefault();
   event.stopPropagation();
 }, { capture: true });
 
 addEventListener("popstate", () => document.querySelectorAll("dialog").forEach((each) => each.close()));
 
-/** Show a modal form. Resolves to true if it was submitted, and to false if it was closed or its page was left. */
+/**
+ * Show a modal form. Resolves to true if it was submitted, and to false if it was closed or its page was left.
+ * The focus starts where Enter does nothing: in a field that must be filled first, or else on the title.
+ */
 export function dialog(title, submit, ...content) {
   return new Promise((resolve) => {
     const made = h("dialog", { "aria-label": title, onclose: () => { made.remove(); resolve(made.returnValue === "ok"); } },
-      h("form", { method: "dialog", className: "stacked" }, h("h2", {}, title), content,
+      h("form", { method: "dialog", className: "stacked" }, h("h2", { tabIndex: -1 }, title), content,
         h("div", { className: "tools" }, h("button", { type: "button", onclick: () => made.close() }, "Close"),
           h("button", { value: "ok", className: "primary" }, submit))));
     document.body.append(made);
     made.showModal();
+    (made.querySelector("input:invalid") ?? made.querySelector("h2")).focus();
   });
 }

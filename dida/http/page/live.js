@@ -53,7 +53,7 @@ export default function live(main, { query, signal }) {
     for (const run of runs.values()) { // there may be thousands, four times a second, so avoid temporary arrays
       if (lastActive(run) <= now - WINDOW) continue;
       for (const step of run.steps) if (step[0]) { workers.add(step[0]); operators.add(step[3]); }
-      if (run.state !== "going on") times[ended++] = run.ms;
+      if (run.state !== "going on" && run.phase !== "cancelled") times[ended++] = run.ms;
     }
     const sorted = times.subarray(0, ended).sort();
     const percentile = (share) => took(sorted[Math.ceil(share * ended) - 1]);

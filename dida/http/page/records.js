@@ -1,8 +1,11 @@
 // The records, and for one of them its versions with the runs that wrote them.
-import { get } from "./api.js";
-import { h } from "./dom.js";
-import { exact, keyLink, note, problem, remember, runLink, table } from "./ui.js";
+import { button } from "./actions.js";
+import { Refusal, get, path, search } from "./api.js";
+import { h, render } from "./dom.js";
+import { polled, refresh } from "./poll.js";
+import { exact, isDots, keyLink, note, problem, remember, runLink, table } from "./ui.js";
 
+const PAGE_SIZE = 200;
 const MAX_CHARACTERS = 200;
 const MAX_LINES = 3;
 
@@ -11,29 +14,36 @@ function beginningOf(text) {
   return shown === text ? text : `${shown}…`;
 }
 
-export function records(main, { query }) {
-  const input = h("input", { type: "search", size: 30, value: query.get("prefix") ?? "" });
-  const found = h("div");
-  const next = h("button", { type: "button", hidden: true }, "More");
-  let asked = 0;
-  let rows = [];
-  async function load(cursor = "") {
-    const turn = ++asked;
-    remember({ prefix: input.value });
-    try {
-      const page = await get(`v1/records?limit=200&prefix=${encodeURIComponent(input.value)}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`);
-      if (turn !== asked) return;
-      rows = [...(cursor ? rows : []), ...page.records];
-      found.replaceChildren(table(["record:text", "value:text", "version"],
-        rows.map((each) => [keyLink(each.key), exact(beginningOf(each.value)), h("span", { className: "code" }, each.version)]), "No record begins with that."));
-      next.hidden = !page.cursor;
-      next.onclick = () => load(page.cursor);
-    } catch (caught) {
-      found.replaceChildren(problem(caught));
-    }
+export function records(main, { query, signal }) {
+  if (query.has("key")) {
+    render(main.querySelector("h1"), `Record ${query.get("key")}`);
+    return record(main, { name: query.get("key"), signal });
   }
-  main.append(h("form", { onsubmit: (event) => event.preventDefault(), oninput: () => load() }, h("label", {}, "Begins with", input)), found, next);
-  load();
+  let pages = 1;
+  const input = h("input", { type: "search", size: 30, value: query.get("prefix") ?? "", oninput: () => show(1) });
+  function show(wanted) {
+    pages = wanted;
+    remember({ prefix: input.value });
+    refresh();
+  }
+  return main.append(h("form", { onsubmit: (event) => event.preventDefault() }, h("label", {}, "Begins with", input)), polled(signal, 5000, async () => {
+    const [prefix, rows] = [input.value, []];
+    let cursor = "";
+    for (let left = pages; left > 0 && cursor !== undefined; left -= 1) {
+      const page = await get(`v1/records${search({ limit: PAGE_SIZE, prefix, cursor })}`, signal);
+      rows.push(...page.records.map((each) => [keyLink(each.key), exact(beginningOf(each.value)), h("span", { className: "code" }, each.version)]));
+      cursor = page.cursor;
+    }
+    return [table(["record:text", "value:text", "version"], rows, prefix ? "No record begins with that." : "There are no records yet."), cursor && button("More", () => show(pages + 1))];
+  }, { steady: true }));
+}
+
+/** Return a record's versions, newest first. A key that no path can name has only its newest. */
+export async function versionsOf(key, signal) {
+  if (!isDots(key)) return (await get(path`v1/records/${key}/versions`, signal)).versions;
+  const [first] = (await get(`v1/records${search({ prefix: key, limit: 1 })}`, signal)).records;
+  if (first?.key !== key) throw new Refusal(404, { code: "no-such-record" });
+  return [first];
 }
 
 /** Return the kept runs that have changed a record, by the versions that they wrote. */
@@ -42,16 +52,23 @@ export async function writersOf(key, signal) {
   return new Map(runs.flatMap((run) => (run.wrote ?? []).map((version) => [version, run])));
 }
 
-export function record(main, { name: key }) {
-  const found = h("div");
-  main.append(found);
-  (async () => {
-    const [{ versions }, writers] = await Promise.all([get(`v1/records/${encodeURIComponent(key)}/versions`), writersOf(key)]);
-    found.replaceChildren(table(["version", "value:text", "written by"],
-      versions.map((each) => {
-        const run = writers.get(each.version);
-        const who = run ? [runLink(run.run), ` ${run.operators.join(" → ")}`] : h("span", { className: "quiet" }, "a client, or a run that is not kept any more");
-        return [h("span", { className: "code" }, each.version), typeof each.value === "string" ? exact(each.value) : h("span", { className: "quiet" }, "deleted"), who];
-      }), "No version is kept."), note("Older versions are not shown: the store keeps only the newest, 10 by default, and none from before a deletion."));
-  })().catch((caught) => found.replaceChildren(problem(caught)));
+export function record(main, { name: key, signal }) {
+  let writers = {};
+  main.append(polled(signal, 2000, async () => {
+    const versions = await versionsOf(key, signal).catch((caught) => {
+      if (caught.code !== "no-such-record") throw caught;
+      return caught; // it may yet be written
+    });
+    if (versions instanceof Refusal) return problem(versions);
+    if (writers.newest !== versions[0]?.version || !writers.isSettled) { // a run is listed as a writer only once its step has ended
+      writers = { newest: versions[0]?.version, isSettled: writers.newest === versions[0]?.version, runs: await writersOf(key, signal) };
+    }
+    const rows = versions.map((each) => {
+      const run = writers.runs.get(each.version);
+      const who = run ? [runLink(run.run), ` ${run.operators.join(" → ")}`] : h("span", { className: "quiet" }, "a client, or a run that is not kept any more");
+      return [h("span", { className: "code" }, each.version), typeof each.value === "string" ? exact(each.value) : h("span", { className: "quiet" }, "deleted"), who];
+    });
+    return [table(["version", "value:text", "written by"], rows, "No version is kept."),
+      note(isDots(key) ? "Older versions are not shown, because a browser cannot ask for those of this key." : "Older versions are not shown: the store keeps only the newest, 10 by default, and none from before a deletion.")];
+  }));
 }

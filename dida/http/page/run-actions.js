@@ -1,13 +1,13 @@
 // Cancelling, retrying, signalling, asking and upgrading runs.
-import { action, button, confirmed, needs, notify, performing, roleHint } from "./actions.js";
+import { action, button, confirmed, needs, notify, roleHint } from "./actions.js";
 import { ROOT, path, post } from "./api.js";
 import { dialog, h } from "./dom.js";
 import { count, plural } from "./format.js";
-import { asText } from "./run-live.js";
-import { code, navigate } from "./ui.js";
+import { askForRequest, askForSignal } from "./run-signals.js";
+import { navigate } from "./ui.js";
 
 const CONCURRENCY = 4;
-const MAX_REPLY = 1000; // characters that are shown
+const MAX_NAMED = 10; // refused runs that a message names
 
 export const canCancel = (run) => run.state === "going on";
 /** `in_backoff` would miss the waits that a step has asked for, as with Celery's `self.retry()`. */
@@ -30,10 +30,20 @@ async function applyToAll(runs, verb, body) {
   return refused;
 }
 
+/** The ids of the refused runs, and the first one's cause. */
+function whyRefused(refused) {
+  const ids = refused.slice(0, MAX_NAMED).map((each) => each.run.run).join(", ");
+  if (refused.length === 1) return refused[0].message.includes(ids) ? refused[0].message : `${ids}: ${refused[0].message}`;
+  return `${ids}${refused.length > MAX_NAMED ? ", …" : "."} For example: ${refused[0].message}`;
+}
+
+/** Return the outcome's text. After a refusal, throw an error whose `succeeded` has the other runs. */
 function report(verb, runs, refused) {
   const text = `${verb} ${plural(runs.length - refused.length, "run")}.`;
-  if (refused.length) throw new Error(runs.length === 1 ? refused[0].message : `${text} ${count(refused.length)} did not succeed, for example: ${refused[0].message}`);
-  return text;
+  if (!refused.length) return text;
+  const left = new Set(refused.map((each) => each.run));
+  const message = runs.length === 1 ? refused[0].message : `${text} ${count(refused.length)} did not succeed: ${whyRefused(refused)}`;
+  throw Object.assign(new Error(message), { succeeded: runs.filter((run) => !left.has(run)) });
 }
 
 const cancelRuns = async (runs) => report("Cancelled", runs, await applyToAll(runs, "cancel"));
@@ -65,9 +75,12 @@ export async function retryRuns(runs) {
   return report("Retried", runs, refused);
 }
 
+/** A retry of a flow with failed compensations repeats only those. */
+const wouldResume = (run) => run.phase === "cancelled" && !run.failed_compensations;
+
 /** The runs that were stopped or refused on purpose: a test, what happened to them, and the label of their choice. */
 const DELIBERATE = [
-  [(run) => run.phase === "cancelled", "had been cancelled. A retry does what was called off.", "Include cancelled runs"],
+  [wouldResume, "had been cancelled. A retry does what was called off.", "Include cancelled runs"],
   [(run) => run.expected && run.phase !== "cancelled", "failed with an expected error. A retry may do what was refused.", "Include expected errors"],
 ];
 
@@ -87,7 +100,9 @@ async function confirmSelection(runs, title, verb, consequence, ...fields) {
 }
 
 export async function retrySelection(chosen) {
-  const runs = await confirmSelection(chosen, "Retry the chosen runs?", "Retry", (number) => `This retries ${plural(number, "run")}.`);
+  const undoing = chosen.filter((run) => run.failed_compensations).length;
+  const remark = undoing ? ` In ${plural(undoing, "flow")}, only the failed compensations run again.` : "";
+  const runs = await confirmSelection(chosen, "Retry the chosen runs?", "Retry", (number) => `This retries ${plural(number, "run")}.${remark}`);
   return runs.length ? retryRuns(runs) : "";
 }
 
@@ -113,7 +128,7 @@ export async function redoRuns(chosen) {
   const refused = await applyToAll(runs, "retry", { ...body, dry_run: true });
   for (const each of refused) each.message = each.message.replace(/: add --signals drop.*/s, ": choose whether to drop or keep them").replace(/: add --waits keep.*/s, ": choose to count that time");
   const accepted = runs.filter((run) => !refused.some((each) => each.run === run));
-  if (!accepted.length) throw new Error(refused[0].message);
+  if (!accepted.length) throw new Error(runs.length === 1 ? refused[0].message : `None can be redone: ${whyRefused(refused)}`);
   const plan = await post(path`v1/runs/${accepted[0].run}/retry`, { ...body, dry_run: true });
   const findings = [
     accepted.length > 1 && h("p", {}, "For example, in the first of them:"),
@@ -122,7 +137,7 @@ export async function redoRuns(chosen) {
     plan.at_once_total > 0 && h("p", {}, "These may run at once, without their wait: ", h("bdi", {}, callsIn(plan.at_once, plan.at_once_total))),
     plan.inside.length > 0 && h("p", {}, "These child workflows have called it too, and keep their results unless you name them: ", h("bdi", {}, callsIn(plan.inside, plan.inside.length))),
     plan.dropped_signals > 0 && h("p", {}, `${plural(plan.dropped_signals, "signal")} will be dropped.`),
-    refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone, for example: `, h("bdi", {}, refused[0].message)),
+    refused.length > 0 && h("p", {}, `${plural(refused.length, "flow")} cannot be redone: `, h("bdi", {}, whyRefused(refused))),
   ];
   if (!(await dialog(`Redo ${plural(accepted.length, "flow")}?`, "Redo", findings))) return "";
   return report("Redid", runs, [...refused, ...(await applyToAll(accepted, "retry", body))]);
@@ -131,7 +146,8 @@ export async function redoRuns(chosen) {
 export function toolbar(run) {
   const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
   const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));
-  const retry = async () => (run.phase !== "cancelled" || (await confirmed("Retry this cancelled run?", "A retry does what was called off.", "Retry run"))) && retryRuns([run]);
+  const consequence = wouldResume(run) ? "A retry does what was called off." : "Its failed compensations run again, to undo what the flow has done. The flow stays cancelled.";
+  const retry = async () => (run.phase !== "cancelled" || (await confirmed("Retry this cancelled run?", consequence, "Retry run"))) && retryRuns([run]);
   return h("div", { className: "tools", "data-key": "toolbar" },
     canRetry(run) && action(awaitsAttempt(run) ? "Retry now" : "Retry", "runner", retry, { className: "primary" }),
     canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
@@ -143,27 +159,6 @@ export function toolbar(run) {
     !canCancel(run) && button("Run again…", () => navigate(ROOT + path`start?like=${run.run}`), needs("runner")),
     roleHint("runner", "Changing a run"));
 }
-
-async function sendSignal(run, name, value) {
-  await post(path`v1/runs/${run.run}/signals/${name}`, { value });
-  return `Sent signal ${name}.`;
-}
-
-async function sendRequest(run, name, value) {
-  const { reply } = await post(path`v1/runs/${run.run}/requests/${name}?wait=10`, { value }).catch((caught) => {
-    throw caught.status === 504 ? new Error(`The flow has not replied to ${name} yet. Send the same request again to keep waiting; it is delivered only once.`) : caught;
-  });
-  const text = asText(reply);
-  return `Reply to ${name}: ${text.slice(0, MAX_REPLY)}${text.length > MAX_REPLY ? "…" : ""}`;
-}
-
-const askFor = (what, send) => async (run) => {
-  const [name, value] = [h("input", { required: true }), h("textarea", { rows: 3 })];
-  const fields = [h("p", {}, `The flow keeps a ${what} until it waits for that name.`), h("label", {}, "Name", name), h("label", {}, "Value (JSON or text)", value)];
-  return (await dialog(`Send a ${what}`, "Send", fields)) && send(run, name.value, value.value);
-};
-const askForSignal = askFor("signal", sendSignal);
-const askForRequest = askFor("request", sendRequest);
 
 /** Show what a dry run of an upgrade has found, and then move the flows that fit. */
 export async function upgradeFlows(route) {
@@ -183,14 +178,3 @@ export async function upgradeFlows(route) {
 }
 
 const whyStaying = (flows) => `${plural(flows.length, "flow")} cannot move. Run ${flows[0].run} stays on its code: ${flows[0].reason}`;
-
-/** A form for each signal or request that a flow is waiting for. */
-export function signalForms(run) {
-  return (run.signals ?? []).map(({ name, type, request }) => {
-    const properties = { name: "value", ...needs("runner") };
-    const input = type === "bool" ? h("select", properties, h("option", {}, "true"), h("option", {}, "false"))
-      : h("input", { ...properties, size: 36, autocomplete: "off", placeholder: type === "str" ? "text" : "JSON" });
-    return h("form", { "data-key": name, onsubmit: performing((form) => (request ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
-      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, request ? "Send request" : "Send signal"));
-  });
-}

@@ -1,7 +1,6 @@
 // The records that a run has read and written, with their values before and after.
-import { get, path } from "./api.js";
 import { h } from "./dom.js";
-import { writersOf } from "./records.js";
+import { versionsOf, writersOf } from "./records.js";
 import { keyLink, runLink, section, table, value } from "./ui.js";
 
 const MAX_KEYS = 50;
@@ -11,7 +10,7 @@ export default async function runRecords(run, signal) {
   const touches = (run.steps ?? []).flatMap((step, at) => (step.records ?? []).map((touch) => [touch, at]));
   const [values, writers] = [new Map(), new Map()];
   await Promise.all([...new Set(touches.map(([touch]) => touch.key))].slice(0, MAX_KEYS).map(async (key) => {
-    values.set(key, (await get(path`v1/records/${key}/versions`, signal).catch(() => ({ versions: [] }))).versions);
+    values.set(key, await versionsOf(key, signal).catch((caught) => (caught.code === "no-such-record" ? [] : Promise.reject(caught))));
     if (run.state !== "going on") writers.set(key, await writersOf(key, signal));
   }));
   for (const [key, version, text] of run.values ?? []) {

@@ -17,8 +17,8 @@ function duration(run) {
 
 export const selectable = (run) => may("runner") && (canCancel(run) || canRetry(run));
 
-/** `shown` (runs) and `chosen` (ids) belong to the caller, who calls `draw` after changing them. */
-export function runRows(shown, chosen, choose) {
+/** `shown` (runs) and `chosen` (ids) belong to the caller, who calls `draw` after changing them. `remark(run)` precedes a run's details. */
+export function runRows(shown, chosen, choose, remark) {
   const all = h("input", { type: "checkbox", "aria-label": "Choose all listed runs", disabled: !may("runner"), onchange: () => choose(shown, all.checked) });
   const head = h("div", { className: "head", role: "row" },
     [all, "state", "run", "call", "queue", "details", "duration", "submitted"].map((name) => h("span", { role: "columnheader" }, name)));
@@ -30,7 +30,7 @@ export function runRows(shown, chosen, choose) {
   /** Make room for the details of the listed runs that have some. This may move rows. */
   function fit() {
     linesAbove = [0];
-    for (const run of shown) linesAbove.push(linesAbove.at(-1) + (run.reason || run.last_error || run.waiting_for || run.ignored ? 1 : 0));
+    for (const run of shown) linesAbove.push(linesAbove.at(-1) + (run.reason || run.last_error || run.waiting_for || run.ignored || remark(run) ? 1 : 0));
   }
 
   /** Returns the visible runs. */
@@ -79,7 +79,7 @@ export function runRows(shown, chosen, choose) {
       name.firstChild.data = nameOf(run);
       args.firstChild.data = visible(argumentsOf(run));
       call.title = visible(callOf(run));
-      const values = [run.queue ?? "", visible(cause(run)), duration(run), time(run.start)];
+      const values = [run.queue ?? "", visible([remark(run), cause(run)].filter(Boolean).join(" · ")), duration(run), time(run.start)];
       texts.forEach((each, at) => { each.title = each.firstChild.data = values[at]; });
     };
     return { made, show };

@@ -10,6 +10,7 @@ import { containsText, runSearch, tryListing } from "./run-search.js";
 import { staleNote, watch } from "./stream.js";
 import { TAG_HINT, tagsIn } from "./tags.js";
 import { problem, remember } from "./ui.js";
+import { OWN_CODE, isOpenOn, presentVersion } from "./versions.js";
 
 const KEPT = 10000;
 const MANY = 50; // an event with this many new runs delays the redraw
@@ -36,6 +37,7 @@ function filterForm(query, oninput) {
     ...(query.has("cause") && { Cause: text("cause") }),
     ...(query.has("expected") && { "Expected errors": choice("expected", ["true", "included"], ["false", "left out"]) }),
     ...(query.has("version") && { Version: text("version") }),
+    ...(query.has("on") && { "Open on version": text("on") }),
     ...(query.has("sent_by") && { "Sent by": text("sent_by") }),
     Tags: h("input", { name: "tag", size: 12, type: "search", placeholder: "customer=7", value: query.get("tag") }),
     Key: text("key"),
@@ -47,7 +49,7 @@ function filterForm(query, oninput) {
 /** True for a run that has only sent the task of a beat entry, and has succeeded. */
 const isBeatSending = (run) => run.state === "done" && run.operators[0]?.startsWith(PERIODIC_SENDER);
 
-function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by, version }) {
+function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by, version, on }) {
   const tags = tagsIn(tag);
   if (!tags) return () => false;
   const from = since && !cause ? now() - since : 0; // with a cause, the server selects by the time of the failure
@@ -58,15 +60,17 @@ function matcher({ state, operator, queue, application, text, since, tag, key, c
     && (!cause || run.cause?.startsWith(cause)) && (!sent_by || run.sent_by === sent_by)
     && (!run.expected || (expected ? expected === "true" : !cause))
     && (!version || [run.code, ...(run.earlier_codes ?? [])].some((each) => each?.startsWith(version)))
+    && (!on || isOpenOn(run, on))
     && (!key || run.id === key || run.key === key)
     && (!operator || run.operators.some((name) => name.includes(operator)))
     && (!part || containsText(run, part));
 }
 
 /** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
-async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, version, text }, find, signal) {
+async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, version, on, text }, find, signal) {
   const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, expected, sent_by, version, tag: tagsIn(tag), since: since && now() - since };
   if (!filter.tag) return;
+  if (on) Object.assign(filter, { state: "going on" }, on !== OWN_CODE && { version: on });
   if (text.trim() && !key) yield* find(text.trim(), filter, signal);
   if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
   yield* listRuns(filter, KEPT, signal);
@@ -98,14 +102,17 @@ export default function runs(main, { query, signal }) {
     const targets = () => [...chosen].map((id) => known.get(id)).filter((run) => run && applies(run));
     const perform = async () => {
       const found = targets();
-      const outcome = await apply(found);
+      const outcome = await apply(found).catch((caught) => {
+        choose(caught.succeeded ?? [], false); // a second try is for the refused ones
+        throw caught;
+      });
       if (outcome) choose(found, false);
       return outcome;
     };
     return { verb, targets, element: action(`${verb} chosen runs`, "runner", perform, { disabled: true }) };
   });
   const error = h("div");
-  const rows = runRows(shown, chosen, choose);
+  const rows = runRows(shown, chosen, choose, query.has("version") || query.has("on") ? presentVersion : () => "");
   main.append(filter, staleNote(signal), error, h("div", { className: "tools" }, bulk.map((each) => each.element), total, beatChoice, more, behind), rows.element, polled(signal, 3000, refreshVisible));
 
   function choose(some, yes) {
@@ -145,7 +152,8 @@ export default function runs(main, { query, signal }) {
     if (!tagsIn(settings().tag)) return `No run matches. ${TAG_HINT}`;
     const searched = plural([...known.values()].filter(scope()).length, "run");
     const advice = extent === "partial" ? ". Narrow the filters to see older ones." : "";
-    return `${count(shown.length)} of ${extent === "whole" ? "" : "at least "}${searched}${advice}`;
+    const hint = !shown.length && tagsIn(settings().text)?.length ? `${advice ? "" : "."} To search by tag, use the Tags field.` : "";
+    return `${count(shown.length)} of ${extent === "whole" ? "" : "at least "}${searched}${advice}${hint}`;
   }
 
   /** Show what has changed; new runs only if the list may move. */

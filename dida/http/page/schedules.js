@@ -1,8 +1,8 @@
 // Schedules: when each runs next, and how its last run went.
-import { action, button, confirmed, roleHint } from "./actions.js";
+import { action, button, confirmed, roleHint, untilAccepted } from "./actions.js";
 import { get, path, post, search } from "./api.js";
 import { callOf } from "./calls.js";
-import { dialog, h } from "./dom.js";
+import { h } from "./dom.js";
 import { count, localZone, plural, relative, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
 import { polled, refresh } from "./poll.js";
@@ -58,12 +58,12 @@ function pastButton(it) {
     const since = h("input", { type: "datetime-local", step: 1, required: true, value: it.last_skipped?.slice(0, 19) ?? "" });
     const until = h("input", { type: "datetime-local", step: 1 });
     const fields = [h("p", {}, `Times are in the schedule's zone, ${it.timezone}.`), h("label", {}, "From", since), h("label", {}, "Until (default now)", until)];
-    if (!(await dialog(`Run past times of schedule ${name}`, "Check", fields))) return "";
     const route = path`v1/schedules/${name}/run`;
-    const { runs } = await post(route, { since: since.value, until: until.value || null, dry_run: true });
+    const { runs } = await untilAccepted(`Run past times of schedule ${name}`, "Check", fields, () => post(route, { since: since.value, until: until.value || null, dry_run: true }));
+    if (!runs) return "";
     const range = runs.length > 1 ? `from ${runs[0].time} to ${runs.at(-1).time}, one after the other` : `for ${runs[0].time}`;
     if (!(await confirmed(`Start ${plural(runs.length, "run")}?`, ["This starts ", code(callOf(it)), ` ${range}, even for times that have run before.`], "Start runs"))) return "";
-    const started = await post(route, { since: since.value, until: until.value || null });
+    const started = await post(route, { since: runs[0].time, until: runs.at(-1).time });
     return ["Started ", runsLink({ application: name }, plural(started.runs.length, "run")), ` of schedule ${name}.`];
   }, { "aria-label": `Run past times: ${name}` });
 }

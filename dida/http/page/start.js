@@ -71,8 +71,7 @@ export default async function start(main, { query, signal }) {
 
   function rebuild() {
     const { schema, signature = "", summary } = operators.find((each) => each.operator === operator.value) ?? {};
-    const required = Boolean(schema?.input.properties) || !signature.includes(" = ");
-    if (typed.operator !== operator.value) [typed, filled] = [{ operator: operator.value, ...inputField(schema?.input, required) }, {}];
+    if (typed.operator !== operator.value) [typed, filled] = [{ operator: operator.value, ...inputField(signature, schema?.input) }, {}];
     render(about, code(signature), note(summary));
     place.replaceChildren(same.checked ? block(copy.args) : (raw.checked ? rawInput : typed).element);
     rawChoice.hidden = same.checked;

@@ -1,6 +1,7 @@
 // The stream of changes to runs and nodes, which all pages share.
 import { ROOT, Refusal, request } from "./api.js";
 import { h, render } from "./dom.js";
+import { shownNodes } from "./node-states.js";
 import { refresh } from "./poll.js";
 import { problem } from "./ui.js";
 
@@ -35,7 +36,7 @@ export const workerNamed = (id) => last.nodes?.nodes.find((each) => each.role ==
 export function stalled(worker, waitingFor) {
   if (waitingFor) return `for ${waitingFor}`;
   const node = workerNamed(worker);
-  return ["silent", "dead"].includes(node?.state) ? `for ${worker}, which is ${node.state}` : "";
+  return ["silent", "dead", "drained"].includes(node?.state) ? `for ${worker}, which is ${node.state}` : "";
 }
 
 function say(text, bad) {
@@ -106,6 +107,7 @@ export async function* events(response) {
 function deliver(kind, found) {
   if (kind === "runs" && last.runs && last.runs.deletions !== found.deletions) forgetRuns();
   if (kind === "runs") keep(found.runs);
+  if (kind === "nodes") found.nodes = shownNodes(found.nodes);
   if (found.verdict) showVerdict(found.verdict, found.reasons);
   last[kind] = found;
   for (const listener of [...listeners]) listener(kind, found);

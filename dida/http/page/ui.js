@@ -2,7 +2,7 @@
 import { ROOT, path, search } from "./api.js";
 import { h } from "./dom.js";
 
-const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", held: "‖", draining: "↘", "timed out": "◷" };
+const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", held: "‖", draining: "↘", drained: "↘", "timed out": "◷" };
 
 export const stateClass = (name) => (name === "timed out" ? "timed-out" : name);
 /** A state, told apart by shape and word as well as by colour. */
@@ -28,7 +28,9 @@ export const runPath = (run) => ROOT + path`runs/${run}`;
 export const runLink = (run) => h("a", { href: runPath(run), className: "code id", title: run }, run);
 export const runsLink = (filter, ...text) => link(`runs${search(filter)}`, text);
 export const scheduleLink = (name) => link(`schedules${search({ prefix: name })}`, name);
-export const keyLink = (key) => link(path`records/${key}`, code(key));
+/** Browsers resolve these keys in a path, even if they are encoded. */
+export const isDots = (key) => key === "." || key === "..";
+export const keyLink = (key) => link(isDots(key) ? `records${search({ key })}` : path`records/${key}`, code(key));
 
 /** Store a page's settings in its URL. */
 export const remember = (parameters) => history.replaceState(null, "", location.pathname + search(parameters));
