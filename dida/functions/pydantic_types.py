@@ -96,15 +96,19 @@ def _warn_if_too_old() -> None:
 
 @cache
 def _schema_generator() -> type:
-    """Return a generator of JSON Schemas that also says whether a datetime must have a time zone."""
+    """Return a generator of JSON Schemas that also marks decimals, and says whether a datetime needs a zone."""
     from pydantic.json_schema import GenerateJsonSchema
 
-    class WithTimeZones(GenerateJsonSchema):
+    class Generator(GenerateJsonSchema):
         def datetime_schema(self, schema: Any) -> dict[str, Any]:
             rule = schema.get("tz_constraint")
             return super().datetime_schema(schema) | ({} if rule is None else {TIME_ZONE_KEYWORD: rule != "naive"})
 
-    return WithTimeZones
+        def decimal_schema(self, schema: Any) -> dict[str, Any]:
+            places = {"x-decimal-places": schema["decimal_places"]} if "decimal_places" in schema else {}
+            return super().decimal_schema(schema) | {"format": "decimal"} | places
+
+    return Generator
 
 
 class Adapter:

@@ -79,6 +79,16 @@ def rename(name: Annotated[str, msgspec.Meta(min_length=2)]) -> str:
 
 
 @dida.task
+def tip(amount: Annotated[Decimal, pydantic.Field(gt=0, decimal_places=2, description="0 = none")]) -> str:
+    return str(amount)
+
+
+@dida.flow
+async def wordy_flow(flow: dida.Flow, failures: int) -> None:
+    raise ConnectionError(f"Max retries exceeded {'with url ' * 70}(Connection refused)")
+
+
+@dida.task
 def plan(
     when: datetime | None = None,
     zoned: pydantic.AwareDatetime | None = None,

@@ -40,8 +40,21 @@ def test_a_blank_dataclass_gives_its_default(d, page):
     page.goto("/start?operator=ship")
     assert start(page, d).value() == "Address(city='X', floor=0)"
     page.goto("/start?operator=ship")
+    page.get_by_label("floor").fill("2")
+    expect(page.locator("textarea:invalid")).to_have_count(1)
     page.get_by_label("city").fill("Y")
-    assert start(page, d).value() == "Address(city='Y', floor=0)"
+    assert start(page, d).value() == "Address(city='Y', floor=2)"
+
+
+@slow
+def test_a_decimal_of_pydantic_is_checked_and_keeps_its_digits(d, page):
+    page.goto("/start?operator=tip")
+    for text, problem in (("", "fill out"), ("-1", "more than 0"), ("1.234", "2 decimal places"), ("abc", "a number")):
+        page.get_by_label("amount").fill(text)
+        button(page, "Start run").click()
+        expect(field(page, "amount").locator(".failed")).to_contain_text(problem)
+    page.get_by_label("amount").fill("1.10")
+    assert start(page, d).value() == "1.10"
 
 
 @slow

@@ -83,8 +83,9 @@ def test_a_later_enter_acts_again(d, page):
     button(page, "Pause post").wait_for()
 
 
-def test_only_the_past_times_that_were_shown_start(d, page):
-    d.set_schedule("often", "", ["book"], every=1.001)
+@pytest.mark.parametrize("every", [1.001, pytest.param(0.25, marks=slow)])
+def test_only_the_past_times_that_were_shown_start(d, page, every):
+    d.set_schedule("often", "", ["book"], every=every)
     d.pause_schedule("often")
     page.goto("/schedules?prefix=often")
     button(page, "Run past times: often").click()

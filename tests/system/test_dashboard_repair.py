@@ -96,9 +96,10 @@ def test_making_a_version_current_keeps_its_time_and_names_the_rollback(d, page,
 # --- runs
 
 
-@pytest.mark.parametrize(("failures", "place"), [(2, "section[data-key='Earlier attempts']"), (3, "[data-key=reason]")])
-def test_a_long_error_keeps_its_end(d, page, failures, place):
-    (run := d.options(durable=True).submit("wordy", failures)).outcome()
+@pytest.mark.parametrize(("name", "failures"), [("wordy", 2), ("wordy", 3), ("wordy_flow", 3)])
+def test_a_long_error_keeps_its_end(d, page, name, failures):
+    place = "section[data-key='Earlier attempts']" if failures < 3 else "[data-key=reason]"
+    (run := d.options(durable=True).submit(name, failures)).outcome()
     page.goto(f"/runs/{run.id}")
     expect(page.locator(place)).to_contain_text(re.compile(r"Max retries exceeded .* … .*\(Connection refused\)"))
 
@@ -117,6 +118,8 @@ def test_a_failed_compensation_is_shown_and_its_retry_explained(d, page):
 
 
 def test_a_failed_past_time_is_a_last_run(d, page):
+    d.set_schedule("yearly", "", ["book"], cron="0 3 1 1 *")
+    d.run_schedule("yearly").value()
     d.set_schedule("yearly", "why", ["fail"], cron="0 3 1 1 *")
     page.goto("/schedules")
     button(page, "Run past times: yearly").click()
@@ -125,7 +128,7 @@ def test_a_failed_past_time_is_a_last_run(d, page):
     button(page, "Check").click()
     button(page, "Start runs").click()
     expect(row(page, "yearly")).to_contain_text("failed")
-    expect(row(page, "yearly")).not_to_contain_text("never")
+    expect(row(page, "yearly")).not_to_contain_text("last to end")
 
 
 def test_latencies_omit_cancelled_runs(d, page):
@@ -231,6 +234,7 @@ def test_draining_the_last_worker_warns_and_is_no_crash(system, page):
     expect(page.get_by_role("dialog")).to_contain_text("No other worker node is ready")
     button(page, "Drain node").click()
     expect(row(page, "w1 worker")).to_contain_text(re.compile("drained.*dida restart w1"))
+    expect(page.locator("#verdict")).to_contain_text("w1 is drained")
     system.dida("restart", "w1")
 
 

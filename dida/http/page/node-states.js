@@ -11,3 +11,9 @@ export function shownNodes(nodes) {
     ? { ...node, state: node.role === "worker" ? "drained" : "stopped", problem: `It stays down until dida restart ${node.id}.` } : node);
   return nodes.map(shown).sort((a, b) => ROLES.indexOf(a.role) - ROLES.indexOf(b.role) || byId(a.id, b.id));
 }
+
+/** The reasons for a verdict, in which a node that has shut down is not called dead. `nodes` are those of `shownNodes`. */
+export const shownReasons = (reasons, nodes) => reasons.map((reason) => {
+  const node = nodes.find((each) => ["drained", "stopped"].includes(each.state) && reason.startsWith(`${each.id} is dead`));
+  return node ? `${node.id} is ${node.state}, until dida restart ${node.id}` : reason;
+});

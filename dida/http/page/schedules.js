@@ -73,6 +73,6 @@ function lastRun(it) {
   return [
     it.last_kept ?? it.last_phase ? runLink(it.last_run) : "no longer retained",
     it.last_phase && note(state(it.last_phase), ` ${relative(it.last_start)}`),
-    it.last_outcome && it.last_outcome_run !== it.last_run && note(["done", "failed", "cancelled"].includes(it.last_phase) ? "last to end: " : "before: ", state(it.last_outcome), ` ${relative(it.last_end)}`),
+    it.last_outcome && it.last_outcome_run !== it.last_run && note(["done", "failed", "cancelled"].includes(it.last_phase) && it.last_end > it.last_start ? "last to end: " : "before: ", state(it.last_outcome), ` ${relative(it.last_end)}`),
   ];
 }

@@ -20,6 +20,12 @@ const hasZone = (text) => /:\d\d(\.\d+)?(Z|[+-][\d:]+)$/i.test(text);
 const withSeconds = (text) => text.replace(/^\d\d:\d\d(?![:\d])/, "$&:00");
 const matching = (pattern) => (text) => pattern.test(text);
 
+const uuid = (version) => ({
+  name: `uuid${version}`,
+  example: `123e4567-e89b-${version || 1}2d3-a456-426614174000`,
+  test: (text) => /^[\da-f]{8}(-?)([\da-f]{4}\1){3}[\da-f]{12}$/i.test(text) && text.replaceAll("-", "").startsWith(version, 12),
+});
+
 const TIME = { name: "time", example: "12:00:00", test: isTime, complete: withSeconds };
 const DATE_TIME = {
   name: "date-time",
@@ -36,9 +42,10 @@ export const FORMATS = {
   "iso-time": TIME,
   "date-time": DATE_TIME,
   "iso-date-time": DATE_TIME,
-  duration: { name: "duration", example: "PT10M", test: matching(/^[+-]?P(?=.)(?!.*\.\d+[A-Z].)([\d.]+D)?(T(?=.)([\d.]+H)?([\d.]+M)?([\d.]+S)?)?$/) },
+  duration: { name: "duration", example: "PT10M", test: matching(/^[+-]?P(?=.)(\d+D)?(T(?=.)(\d+H)?(\d+M)?(\d+(\.\d+)?S)?)?$/) },
   decimal: { name: "decimal", example: "12.50", test: matching(/^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|inf(inity)?|nan)$/i) },
-  uuid: { name: "uuid", example: "123e4567-e89b-12d3-a456-426614174000", test: matching(/^[\da-f]{8}(-?)([\da-f]{4}\1){3}[\da-f]{12}$/i) },
+  ...Object.fromEntries(["", 1, 3, 4, 5, 6, 7, 8].map((version) => [`uuid${version}`, uuid(version)])),
+  ipv4: { name: "dotted address", example: "192.0.2.1", test: matching(/^((25[0-5]|(2[0-4]|1\d|[1-9])?\d)(\.(?!$)|$)){4}$/) },
   uri: { name: "URL", example: "https://example.com/", test: (text) => URL.canParse(text) },
 };
 
@@ -64,6 +71,7 @@ const LIMITS = {
   exclusiveMinimum: ["number", (found, limit) => found > limit, (limit) => `more than ${limit}`],
   exclusiveMaximum: ["number", (found, limit) => found < limit, (limit) => `less than ${limit}`],
   multipleOf: ["number", (found, step) => Math.abs(found / step - Math.round(found / step)) < 1e-6, (step) => `a multiple of ${step}`],
+  "x-decimal-places": ["number", (found, places) => Number(found.toFixed(places)) === found, (places) => `at most ${plural(places, "decimal place")}`],
   ...sizeLimits("string", "minLength", "maxLength", "character"),
   ...sizeLimits("array", "minItems", "maxItems", "item"),
   ...sizeLimits("object", "minProperties", "maxProperties", "key"),
@@ -78,6 +86,13 @@ const limitsOf = (schema) => Object.entries(LIMITS).filter(([keyword]) => keywor
 export const limitTexts = (schema) => limitsOf(schema).map((each) => each.text);
 
 export const resolved = (schema, definitions) => ({ ...definitions?.[schema.$ref?.split("/").at(-1)], ...schema });
+
+/** Pydantic's decimal is a number with limits, or any string. As a number, it can be checked, and it keeps its digits all the same. */
+export function asNumber(schema) {
+  const { anyOf, ...rest } = schema;
+  const number = schema.format === "decimal" && anyOf?.find((each) => each.type === "number");
+  return number ? { ...rest, ...number } : schema;
+}
 
 /** What is wrong with a value, or "". */
 export function mismatch(found, declared, definitions, place = "") {

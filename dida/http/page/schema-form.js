@@ -2,7 +2,7 @@
 // Values stay text throughout, because JavaScript would round large integers.
 import { exactly } from "./api.js";
 import { h } from "./dom.js";
-import { FORMATS, limitTexts, mismatch, resolved } from "./schema-check.js";
+import { FORMATS, asNumber, limitTexts, mismatch, resolved } from "./schema-check.js";
 
 const MAX_DEPTH = 4;
 const PATTERNS = { integer: "-?(0|[1-9]\\d*)", number: "-?(0|[1-9]\\d*)(\\.\\d+)?([eE][+\\-]?\\d+)?" };
@@ -43,14 +43,14 @@ function parameterOf(signature, schema) {
   const name = signature.match(/^\(([\p{L}\p{N}_]+): /u)?.[1];
   const [first, second] = Object.keys(schema.properties ?? {});
   if (!name || (name === first && signature.includes(`, ${second}: `))) return ["Input", true];
-  return [name, !signature.includes(" = ")];
+  return [name, !signature.replace(/'(\\.|[^'\\])*'|"(\\.|[^"\\])*"/g, "").includes(" = ")];
 }
 
 /** The field for a run's input. Plain text, and input without a schema, is passed on as typed. */
 export function inputField(signature = "", schema = {}) {
   const [name, required] = parameterOf(signature, schema);
   if (schema.properties) return group(schema, name, required, schema.$defs, 0);
-  if (Object.keys(schema).length && (schema.type !== "string" || schema.enum || schema.format)) return field(schema, name, required, schema.$defs, 0);
+  if (Object.keys(schema).length && (schema.type !== "string" || schema.enum || schema.format || schema.contentEncoding)) return field(schema, name, required, schema.$defs, 0);
   const text = rawField(name);
   const isEmpty = h("input", { type: "checkbox", onchange: () => check() });
   const mayBeUnset = !required && schema.type === "string";
@@ -84,7 +84,7 @@ export function fill(target, text, isUnset) {
 function field(declared, name, required, definitions, depth) {
   const options = declared.anyOf?.filter((each) => each.type !== "null") ?? [];
   const nullable = options.length < declared.anyOf?.length;
-  const schema = resolved(options.length === 1 ? { ...options[0], ...declared } : declared, definitions);
+  const schema = asNumber(resolved(options.length === 1 ? { ...declared, anyOf: undefined, ...options[0] } : declared, definitions));
   const mandatory = required && !nullable;
   if (schema.properties && mandatory && depth < MAX_DEPTH) return group(schema, name, true, definitions, depth);
 
@@ -96,9 +96,10 @@ function field(declared, name, required, definitions, depth) {
   const choices = [nullable && !required && ["null", "None"], isText && !mandatory && ['""', "Empty text"]].filter(Boolean)
     .map(([json, label]) => ({ json, label, box: h("input", { type: "checkbox", onchange: ({ target }) => choose(target.checked && json) }) }));
   const chosen = () => choices.find((each) => each.box.checked)?.json;
-  const typed = () => (isString ? JSON.stringify(FORMATS[schema.format]?.complete?.(input.value) ?? input.value) : input.value);
+  const typed = () => (isString ? JSON.stringify(FORMATS[schema.format]?.complete?.(input.value.trim()) ?? input.value) : input.value);
   const read = () => chosen() ?? (input.value ? typed() : blank);
   let isWanted = true; // false while the optional group around it is blank
+  let mustBeTyped = false; // true in such a group, where a blank might pass for the default's text
   const [message, check] = checked(input, problem);
 
   function choose(json) {
@@ -107,15 +108,15 @@ function field(declared, name, required, definitions, depth) {
     want(isWanted);
   }
 
-  function want(yes) {
-    isWanted = yes;
-    input.required = yes && mandatory && (!isText || schema.minLength > 0);
+  function want(yes, isStrict = mustBeTyped) {
+    [isWanted, mustBeTyped] = [yes, isStrict];
+    input.required = yes && mandatory && (!isText || isStrict || schema.minLength > 0);
     check();
   }
 
   function problem() {
     try {
-      return isWanted && read() && !(input.required && !input.value) ? mismatch(JSON.parse(read()), declared, definitions) : "";
+      return isWanted && read() && !(input.required && !input.value) ? mismatch(JSON.parse(read()), input.value && schema.format === "decimal" ? schema : declared, definitions) : "";
     } catch (caught) {
       return PATTERNS[schema.type] ? `Expected ${schema.type === "integer" ? "an integer" : "a number"}.` : `Invalid JSON: ${caught.message}`;
     }
@@ -131,7 +132,7 @@ function field(declared, name, required, definitions, depth) {
     isBlank: () => !input.value && !chosen(),
     write(json) {
       const isTyped = json && json !== blank && !choices.some((each) => each.json === json);
-      input.value = isTyped ? (isString ? JSON.parse(json) : json) : "";
+      input.value = isTyped ? (isString || (schema.format === "decimal" && json.startsWith('"')) ? JSON.parse(json) : json) : "";
       choose(json);
     },
   };
@@ -141,8 +142,8 @@ function field(declared, name, required, definitions, depth) {
 function group(schema, name, required, definitions, depth) {
   const fields = Object.entries(schema.properties).map(([key, each]) => [key, field(each, key, schema.required?.includes(key) ?? false, definitions, depth + 1)]);
   const isBlank = () => fields.every(([, each]) => each.isBlank());
-  const want = (yes) => fields.forEach(([, each]) => each.want(yes));
-  const review = () => required || want(!isBlank());
+  const want = (yes, isStrict) => fields.forEach(([, each]) => each.want(yes, isStrict));
+  const review = () => required || want(!isBlank(), true);
   review();
   return {
     element: h("fieldset", { className: "stacked", oninput: review }, h("legend", {}, name, !required && " (leave all blank for the default)"), fields.map(([, each]) => each.element)),

@@ -1,7 +1,7 @@
 // The stream of changes to runs and nodes, which all pages share.
 import { ROOT, Refusal, request } from "./api.js";
 import { h, render } from "./dom.js";
-import { shownNodes } from "./node-states.js";
+import { shownNodes, shownReasons } from "./node-states.js";
 import { refresh } from "./poll.js";
 import { problem } from "./ui.js";
 
@@ -108,7 +108,7 @@ function deliver(kind, found) {
   if (kind === "runs" && last.runs && last.runs.deletions !== found.deletions) forgetRuns();
   if (kind === "runs") keep(found.runs);
   if (kind === "nodes") found.nodes = shownNodes(found.nodes);
-  if (found.verdict) showVerdict(found.verdict, found.reasons);
+  if (found.verdict) showVerdict(found.verdict, shownReasons(found.reasons, found.nodes));
   last[kind] = found;
   for (const listener of [...listeners]) listener(kind, found);
 }

@@ -46,9 +46,9 @@ def zone(name: str) -> tzinfo:
         raise BadRequest(f"unknown time zone {name!r}: use an IANA name, such as Europe/Lisbon") from None
 
 
-def shown(time: float, timezone: str = "UTC") -> str:
+def shown(time: float, timezone: str = "UTC", precision: str = "seconds") -> str:
     """Return a time in ISO 8601."""
-    return (_EPOCH + timedelta(seconds=time)).astimezone(zone(timezone)).isoformat(timespec="seconds")
+    return (_EPOCH + timedelta(seconds=time)).astimezone(zone(timezone)).isoformat(timespec=precision)
 
 
 def parsed(text: str, timezone: str) -> float:
