@@ -115,3 +115,19 @@ def test_the_end_of_a_long_error_does_not_show_the_end_of_a_quoted_one(d, is_flo
 
     assert "LookupError" in d.submit(workflow if is_flow else task).outcome().reason
     assert MARKER not in shown(d)
+
+
+def test_the_end_of_a_long_error_does_not_show_one_that_was_read_before_the_attempt(d):
+    @dida.operator(sensitive=True, retries=0)
+    def log_in() -> None:
+        raise ValueError(f"{'account ' * 30}{MARKER}")
+
+    with pytest.raises(dida.RunFailed) as cached:
+        d.call(log_in)
+
+    @dida.operator
+    def task() -> None:
+        raise LookupError(f"{'padding ' * 2000}{cached.value.reason}") from cached.value
+
+    assert "LookupError" in d.submit(task).outcome().reason
+    assert MARKER not in shown(d)

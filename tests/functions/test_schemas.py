@@ -65,6 +65,15 @@ def test_the_format_is_at_the_right_member():
     )
 
 
+def test_the_format_is_at_the_right_position():
+    class Left(msgspec.Struct, tag=True, array_like=True):
+        at: datetime
+        name: str
+
+    assert ["format" in each for each in schema_of(Pair)["prefixItems"]] == [True, False]
+    assert ["format" in each for each in schema_of(Left)["prefixItems"]] == [False, True, False]
+
+
 def test_a_rule_on_time_zones_is_stated():
     class Meeting(pydantic.BaseModel):
         aware: pydantic.AwareDatetime

@@ -95,6 +95,14 @@ def test_an_invalid_value_is_refused_beside_its_field(d, page):
 
 
 @slow
+def test_a_value_at_its_limit_is_accepted(d, page):
+    page.goto("/start?operator=plan")
+    for name, text in {"seats": "1", "stops": '["2027-01-08T09:30:00"]'}.items():
+        field(page, name).get_by_role("textbox").fill(text)
+    assert start(page, d).value() == "[datetime.datetime(2027, 1, 8, 9, 30)]"
+
+
+@slow
 def test_an_only_parameter_has_its_name_and_its_checks(d, page):
     page.goto("/start?operator=remind")
     page.get_by_label("when").fill("2027-01-08 12:00")

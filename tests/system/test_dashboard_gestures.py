@@ -77,8 +77,8 @@ def test_a_later_enter_acts_again(d, page):
     d.set_queue("post")
     page.goto("/queues")
     double_enter(page, button(page, "Pause post"))
+    page.wait_for_timeout(1000)  # a second action would have shown by now
     expect(button(page, "Resume post")).to_be_focused()
-    page.wait_for_timeout(1000)
     page.keyboard.press("Enter")
     button(page, "Pause post").wait_for()
 

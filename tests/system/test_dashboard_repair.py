@@ -181,6 +181,15 @@ def test_records_are_followed(d, page):
         row(page, f"dots {len(key)}").wait_for()
 
 
+def test_a_value_that_cannot_be_loaded_is_not_called_gone(page):
+    step = {"operator": "stock", "state": "done", "records": [{"key": "stock", "how": "read", "version": "1"}]}
+    page.route("**/v1/runs/r0", lambda route: route.fulfill(json={"run": "r0", "state": "done", "steps": [step]}))
+    page.route("**/v1/records/*/versions", lambda route: route.fulfill(status=503, json={"detail": "no quorum"}))
+    page.goto("/runs/r0")
+    page.get_by_text("no quorum").wait_for()
+    expect(page.get_by_text("not kept any more")).to_have_count(0)
+
+
 # --- roles
 
 
@@ -236,6 +245,16 @@ def test_draining_the_last_worker_warns_and_is_no_crash(system, page):
     expect(row(page, "w1 worker")).to_contain_text(re.compile("drained.*dida restart w1"))
     expect(page.locator("#verdict")).to_contain_text("w1 is drained")
     system.dida("restart", "w1")
+
+
+def test_only_a_node_that_has_shut_down_is_not_dead(page):
+    ends = {"w1": "exit status 0", "w2": "signal SIGTERM", "w3": "exit status 1", "w4": "signal SIGKILL"}
+    nodes = [{"id": id, "role": "worker", "state": "dead"} for id in ends]
+    nodes.append({"id": "pcs", "role": "pcs", "failed": [{"id": id, "ended": how} for id, how in ends.items()]})
+    page.goto("/nodes")  # a mocked stream would end, which makes every state unknown
+    module = 'import(new URL("node-states.js", document.querySelector("script[type=module]").src))'
+    shown = page.evaluate(f"async (nodes) => (await {module}).shownNodes(nodes)", nodes)
+    assert [each["state"] for each in shown[:4]] == ["drained", "drained", "dead", "dead"]
 
 
 def test_nodes_keep_their_order(page):
