@@ -1,6 +1,6 @@
 // Schedules: when each runs next, and how its last run went.
 import { action, button, confirmed, roleHint, untilAccepted } from "./actions.js";
-import { get, path, post, search } from "./api.js";
+import { Refusal, get, path, post, search } from "./api.js";
 import { callOf } from "./calls.js";
 import { h } from "./dom.js";
 import { count, localZone, plural, relative, time, took } from "./format.js";
@@ -59,7 +59,11 @@ function pastButton(it) {
     const until = h("input", { type: "datetime-local", step: 1 });
     const fields = [h("p", {}, `Times are in the schedule's zone, ${it.timezone}.`), h("label", {}, "From", since), h("label", {}, "Until (default now)", until)];
     const route = path`v1/schedules/${name}/run`;
-    const { runs } = await untilAccepted(`Run past times of schedule ${name}`, "Check", fields, () => post(route, { since: since.value, until: until.value || null, dry_run: true }));
+    const runs = await untilAccepted(`Run past times of schedule ${name}`, "Check", fields, async () => {
+      const plan = await post(route, { since: since.value, until: until.value || null, dry_run: true });
+      if (plan.problem) throw new Refusal(400, { detail: plan.problem });
+      return plan.runs;
+    });
     if (!runs) return "";
     const range = runs.length > 1 ? `from ${runs[0].time} to ${runs.at(-1).time}, one after the other` : `for ${runs[0].time}`;
     if (!(await confirmed(`Start ${plural(runs.length, "run")}?`, ["This starts ", code(callOf(it)), ` ${range}, even for times that have run before.`], "Start runs"))) return "";
