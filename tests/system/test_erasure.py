@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import suppress
 from urllib.parse import quote
 
 import pytest
@@ -119,7 +120,11 @@ def everything(system, runs):
 
 
 def files_with_marker(system):
-    return [path.name for path in (system.folder / "data/blobs").iterdir() if MARKER.encode() in path.read_bytes()]
+    found = []
+    for path in (system.folder / "data/blobs").iterdir():
+        with suppress(FileNotFoundError):  # the sweep has just deleted it
+            found += [path.name] * (MARKER.encode() in path.read_bytes())
+    return found
 
 
 def test_an_erased_customer_is_nowhere(system):
