@@ -113,12 +113,16 @@ class History:
         if self.archiver is None or not self.may_be_deleted(run):
             return run
         with suppress(Unavailable):  # the run is erased as soon as the archive works again
-            entry = await self.archiver.read(self.archiver.archive.get, run.id, False)
-            if entry and entry.ending == DELETED and entry.place >= archived.position(run.start, run.id)[0]:
+            if await self._has_tombstone(run):
                 raise NoSuchRun(run.id)
         if (current := self._executions.shown(run.id)) is None:
             raise NoSuchRun(run.id)
         return current
+
+    async def _has_tombstone(self, run: RunView) -> bool:
+        """Return True if the archive marks this run, and not an earlier one with its id, as deleted."""
+        entry = await self.archiver.read(self.archiver.archive.get, run.id, False) if self.archiver else None
+        return entry is not None and entry.ending == DELETED and entry.place >= archived.position(run.start, run.id)[0]
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:
         """Return the JSON body of the reply to `runs`. If the archive is failing, list only the runs in memory."""
@@ -317,7 +321,8 @@ class History:
         if not complete:
             return Ok((), {"deleted": 0, "next": request.from_})
         following = {"next": page["next"]} if "next" in page else {}
-        return Ok((), {"deleted": len(places), **following, **self._ended.left_open(erased), **self.warning})
+        deleted = len(places.keys() - page.get("deleted_before", ()))
+        return Ok((), {"deleted": deleted, **following, **self._ended.left_open(erased), **self.warning})
 
     async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
         """Delete the runs in `calls` from the ledger, the scheduler's table of durable runs.
@@ -350,12 +355,16 @@ class History:
         return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
     async def _with_unarchived(self, request: DeleteRuns, page: dict[str, Any]) -> dict[str, Any]:
-        """Add to the last page of a deletion the runs that are still in memory, and that the archive has dropped."""
+        """Add to the last page of a deletion the runs that are still in memory, and that the archive has dropped.
+
+        `deleted_before` names those of them that are in memory only because a worker has reported them again.
+        """
         if self.archiver is None or "next" in page or request.key is not None:
             return page
         archived_since = await self.archiver.read(self.archiver.archive.oldest_ends)
         found = {run["run"]: run for run in page["runs"]}
         more: dict[str, object] = {}
+        adopted: list[RunView] = []
 
         def search() -> Iterator[None]:
             for view in self._ended.unarchived(request, archived_since):
@@ -363,13 +372,16 @@ class History:
                     yield
                 elif view.id not in found and self._ended.deletable([run := listed(view, request)]):
                     found[view.id] = run
+                    if self.may_be_deleted(view):
+                        adopted.append(view)
                     if len(found) >= len(page["runs"]) + MAX_PAGE:
                         more["next"] = request.from_  # those that are deleted now will not be found again
                         return
 
         for _ in (work := search()):  # usually it ends without a pause
             await coiterate(work)
-        return page | more | {"runs": list(found.values())}
+        deleted_before = [view.id for view in adopted if await self._has_tombstone(view)]
+        return page | more | {"runs": list(found.values()), "deleted_before": deleted_before}
 
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
         """Find the archived calls and epilogues of the runs in `flows`, and those of these in turn.

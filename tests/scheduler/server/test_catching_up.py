@@ -326,6 +326,17 @@ def test_an_archived_run_stays_ended_while_its_worker_reports_it_again(it, by_id
     assert listed() == [(restarted.id, GOING_ON)]
 
 
+def test_a_deleted_run_that_its_worker_has_reported_again_is_not_counted_twice(it):
+    it.leader = it.tick(it.archiver())
+    run = it.client.submit(double, 1).id
+    it.client.advance(1)
+    it.ended.get(run).adopted = True
+    entry = it.ended.entry(it.ended.get(run))
+    it.tick(it.leader).archive.put([Entry(run, entry.place, DELETED, 0, entry.ended)])
+    assert delete(it, all=True) == {"deleted": 0}
+    assert it.ended.get(run) is None
+
+
 def test_a_tombstone_erases_the_run_from_a_pack_that_is_not_read(it, monkeypatch):
     monkeypatch.setattr(archiving, "BATCH", 1)
     runs = list(filter(it.is_packed, it.run(9)))[:6]
