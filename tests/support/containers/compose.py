@@ -45,7 +45,8 @@ class Compose:
         image = Image.read(ROOT / (build if isinstance(build, str) else build["context"]))
         image = evolve(image, source=self._source)
         for config in service.get("configs", []):
-            content = (ROOT / self._file["configs"][config["source"]]["file"]).read_text()
+            source = self._file["configs"][config["source"]]
+            content = source["content"] if "content" in source else (ROOT / source["file"]).read_text()
             image = image.with_files({config["target"]: self._runtime.file(content)})
         volumes = {"/tmp": self._runtime.temporary_directory()}
         for mount in service.get("volumes", []):
