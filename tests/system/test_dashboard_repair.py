@@ -188,6 +188,9 @@ def test_a_value_that_cannot_be_loaded_is_not_called_gone(page):
     page.goto("/runs/r0")
     page.get_by_text("no quorum").wait_for()
     expect(page.get_by_text("not kept any more")).to_have_count(0)
+    expect(page.locator("[data-key=summary]")).to_contain_text("done")
+    page.unroute("**/v1/records/*/versions")
+    expect(page.locator("section[data-key=Records]")).to_contain_text("stock")
 
 
 # --- roles
