@@ -80,3 +80,19 @@ def waiting(run):
 
 def node(system, id):
     return next(each for each in system.d.status() if each["id"] == id)
+
+
+@pytest.fixture
+def page(system):
+    with opened(system) as found:
+        yield found
+
+
+@pytest.fixture
+def d(system):
+    """A client of a system without runs."""
+    yield system.d
+    for each in system.d.runs(state="going on").runs:
+        system.d.find(each.run).cancel()
+    until("all have ended", lambda: not system.d.runs(state="going on").runs)
+    system.d.delete_runs(all=True)

@@ -6,7 +6,8 @@ from datetime import date
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.dashboard import MARKS, button, node, opened, running, start
+from tests.support import dashboard
+from tests.support.dashboard import MARKS, button, node, running, start
 from tools.harness.nodes import until
 
 pytestmark = MARKS
@@ -19,19 +20,7 @@ def system(tmp_path_factory):
         yield found
 
 
-@pytest.fixture
-def page(system):
-    with opened(system) as found:
-        yield found
-
-
-@pytest.fixture
-def d(system):
-    """A client of a system without runs."""
-    yield system.d
-    for each in system.d.runs(state="going on").runs:
-        system.d.find(each.run).cancel()
-    system.d.delete_runs(all=True)
+d, page = dashboard.d, dashboard.page
 
 
 def failed(d, why="", **options):

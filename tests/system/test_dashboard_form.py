@@ -3,8 +3,8 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.dashboard import MARKS, button, opened, running, start
-from tools.harness.nodes import until
+from tests.support import dashboard
+from tests.support.dashboard import MARKS, button, running, start
 
 pytestmark = MARKS
 slow = pytest.mark.release
@@ -16,20 +16,7 @@ def system(tmp_path_factory):
         yield found
 
 
-@pytest.fixture
-def page(system):
-    with opened(system) as found:
-        yield found
-
-
-@pytest.fixture
-def d(system):
-    """A client of a system without runs."""
-    yield system.d
-    for each in system.d.runs(state="going on").runs:
-        system.d.find(each.run).cancel()
-    until("all have ended", lambda: not system.d.runs(state="going on").runs)
-    system.d.delete_runs(all=True)
+d, page = dashboard.d, dashboard.page
 
 
 def field(page, name):
