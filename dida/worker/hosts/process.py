@@ -253,11 +253,11 @@ class RunnerProcess(ChildProcess):
         return answer
 
     def send(self, message: m.Message) -> None:
-        """Send a message. Messages to a busy runner are batched per reactor iteration, to save context switches."""
+        """Send a message. Starts, and all messages to a busy runner, leave at the end of the reactor's iteration."""
         line = grammar.to_json(message) + b"\n"
         if self._gathered:
             self._gathered.append(line)
-        elif len(self.steps) + self.open_turns > 1:
+        elif len(self.steps) + self.open_turns > 1 or isinstance(message, m.Start):
             self._gathered.append(line)
             self._reactor.callLater(0, self._flush)
         else:
