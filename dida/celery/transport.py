@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -31,8 +31,9 @@ from dida.celery.outbox import Beat, current_outbox, send_through
 from dida.celery.replies import Replies, Unsupported
 from dida.celery.sending import Unroutable, current_series, holds_back
 from dida.celery.sensitive_messages import HEADER, carried_operators, with_inherited_mark
-from dida.client.lowlevel import ask_leader, run_request, store_input
+from dida.client.lowlevel import ask_leader, store_input
 from dida.client.sending.shared import Destination, create_queue, submit, test_client
+from dida.client.sending.templates import RequestTemplate
 from dida.errors import DidaError, IdInUse, UserError, plain
 from dida.functions.origin import bulk_for_send, on_direct_call, with_origin
 from dida.functions.warnings import collector
@@ -193,8 +194,8 @@ class Channel(virtual.Channel):
         with connect() as client:
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
-            request = run_request(client, input, operator_name(task.name), series.next_key() if series else None)
-            request = replace(request, **fields)
+            key = series.next_key() if series else None
+            request = _template(task.name).request(client._talk, input, key=key, **fields)
             if bulk is None:
                 start(client, request)
         if bulk is not None:
@@ -205,6 +206,11 @@ class Channel(virtual.Channel):
         self.connection.is_checked = True
         if series:
             series.sent += 1
+
+
+@lru_cache(1024)
+def _template(task: str) -> RequestTemplate:
+    return RequestTemplate(operator_name(task), {})
 
 
 def _submit_in_series(client: Client, request: Run) -> str:

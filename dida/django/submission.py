@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Hashable
 from contextlib import AbstractContextManager
+from functools import lru_cache
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -16,9 +17,10 @@ from msgspec.structs import replace
 
 from dida.base.arguments import format_arguments
 from dida.blobs.references import MAX_ON_LINE, size_on_line
-from dida.client.lowlevel import run_request, store_input
+from dida.client.lowlevel import store_input
 from dida.client.sending.shared import check_can_send, submit
 from dida.client.sending.task_options import current_options
+from dida.client.sending.templates import RequestTemplate
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected
@@ -27,6 +29,7 @@ from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
 from dida.functions.origin import bulk_for_send, with_origin
 from dida.protocols.clock import monotonic
+from dida.protocols.wire.options import RunOptions, to_fields
 from dida.protocols.wire.run_ids import computed, handle_for
 from dida.protocols.wire.runs import CallInfo, Run, fingerprint_of
 
@@ -53,6 +56,11 @@ def _call_of(task: Any, args: Any, kwargs: Any, backend: str) -> TaskCall:
 def _run_options(call: TaskCall) -> dict[str, Any]:
     delay = max(0.0, call.run_after.timestamp() - timezone.now().timestamp()) if call.run_after else 0.0
     return {"durable": True, "queue": call.queue_name, "priority": call.priority, "delay": delay}
+
+
+@lru_cache(1024)
+def _plain_template(operator: str, queue: str, priority: int) -> RequestTemplate:
+    return RequestTemplate(operator, to_fields({"durable": True, "queue": queue, "priority": priority}, RunOptions))
 
 
 def _call_info(task: Any, call: TaskCall) -> CallInfo | None:
@@ -137,12 +145,18 @@ class Submission:
             bulk.flush()
             bulk = None
         with connected(self._options, began + self._options.timeout, self._action) as client:
-            request = run_request(client, self._input, self._operator, **self._task_options, **_run_options(self._call))
-            request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
+            request = self._template().request(client._talk, self._input, self._info, self._request_id)
+            request = replace(request, retry=self._has_key, call=self._info)
             if bulk is None:
                 self._start(client, request)
         if bulk is not None:
             bulk.add(client, request, self._connect, self._start)
+
+    def _template(self) -> RequestTemplate:
+        call = self._call
+        if self._task_options or call.run_after:
+            return RequestTemplate(self._operator, to_fields({**self._task_options, **_run_options(call)}, RunOptions))
+        return _plain_template(self._operator, call.queue_name, call.priority)
 
     def _connect(self) -> AbstractContextManager[Client]:
         return connected(self._options, monotonic() + self._options.timeout, self._action)

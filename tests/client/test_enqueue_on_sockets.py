@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+from datetime import UTC, datetime
 
 import pytest
 
@@ -10,10 +11,12 @@ import dida
 from dida.client import aio
 from dida.client.connections.sockets import Connections
 from dida.client.connections.sync_driver import Driver
+from dida.client.requests import run_calls
 from dida.client.sending import enqueuing, shared
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.messages import Ok, System
 from dida.protocols.wire.runs import Result, Run
+from dida.testing import local_client
 
 
 @dida.task
@@ -206,3 +209,49 @@ def test_a_test_with_the_fixture_reaches_no_system(project, dida_client, caplog)
     project.start(3000)
     assert double.enqueue(3).value() == 6
     assert (project.asked, caplog.messages) == ([], [])
+
+
+def test_what_changes_between_two_sends_of_a_task_counts(project):
+    project.start(3000)
+    tags = {"round": "1"}
+    tagged = double.options(tags=tags)
+    tagged.enqueue(1)
+    with dida.task_options(queue_key="ann"):
+        tagged.enqueue(2)
+    tagged.enqueue(number=3)
+    tags["round"] = "2"
+    tagged.enqueue(4)
+
+    requests = project.requests(Run)
+    seen = [(each.input, each.queue_key, each.tags["round"]) for each in requests]
+    assert seen == [("1", "", "1"), ("2", "ann", "1"), ("3", "", "1"), ("4", "", "2")]
+    assert requests[0].call.shape != requests[2].call.shape
+    assert len({each.id for each in requests}) == 4
+
+
+def test_a_block_around_the_first_send_does_not_stay(project):
+    project.start(3000)
+    urgent = double.options(priority=1)
+    with dida.task_options(queue_key="ann"):
+        urgent.enqueue(1)
+    urgent.enqueue(2)
+    assert [each.queue_key for each in project.requests(Run)] == ["ann", ""]
+
+
+def test_the_delay_until_a_time_shrinks_from_send_to_send(project, monkeypatch):
+    project.start(3000)
+    later = double.options(delay=datetime.fromtimestamp(2_000_000_100, UTC))
+    for now in (2_000_000_000, 2_000_000_060):
+        monkeypatch.setattr(run_calls, "time_of_day", lambda now=now: now)
+        later.enqueue(1)
+    assert [each.delay for each in project.requests(Run)] == [100, 40]
+
+
+def test_a_task_that_was_sent_to_a_real_system_runs_in_each_test_system(project, tmp_path):
+    (tmp_path / "dida.toml").write_text("")
+    project.start(3000)
+    double.enqueue(1)
+    for number in (2, 3):
+        with local_client():
+            assert double.enqueue(number).value() == 2 * number
+    assert len(project.requests(Run)) == 1

@@ -123,11 +123,15 @@ class Connection:
     def ask(self, request: Request, timeout: float) -> Reply:
         """Send a request and return the reply. After an exception, the connection must not be reused."""
         line = grammar.encode(request)
-        self._socket.settimeout(timeout)
-        with connection_errors(self._address, timeout):
+        if self._socket.gettimeout() != timeout:  # setting it is a system call
+            self._socket.settimeout(timeout)
+        try:
             self._socket.sendall(line + b"\r\n")  # an HTTP server waits for both
             while not (lines := self._buffer.take(self._received())):
                 pass
+        except OSError:
+            with connection_errors(self._address, timeout):
+                raise
         if lines[0].startswith(b"HTTP/"):
             raise SpeaksHttp(f"{self._address} speaks HTTP")
         return grammar.decode_reply(lines[0])[1]

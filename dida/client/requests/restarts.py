@@ -56,7 +56,8 @@ class Deadline(Struct):
         A timeout that the user has set is used as it is. A default timeout is raised to at least `patience` seconds.
         """
         seconds = talk.deadline if talk.has_explicit_deadline else max(talk.deadline, patience)
-        return Deadline(talk.now() + seconds, talk.now(), talk.now, talk.has_explicit_deadline)
+        now = talk.now()
+        return Deadline(now + seconds, now, talk.now, talk.has_explicit_deadline)
 
     def left(self) -> float:
         """Return the seconds until the end, which are negative after it."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from functools import wraps
+from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.client.sending.enqueue_options import ON_COMMIT, EnqueueOptions, run_options
@@ -40,6 +40,10 @@ class Enqueuer(Generic[F_co]):
     def __init__(self, function: F_co, options: tuple[Mapping[str, Any], ...] = ()) -> None:
         self._function = function
         self._options = options
+
+    @cached_property
+    def _prepared(self) -> Any:
+        return _client().PreparedSend(self._function, self._options)
 
     @documented(RunOptions)
     def options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[F_co]:
@@ -87,7 +91,7 @@ class Enqueuer(Generic[F_co]):
 
         Raises `InvalidValue` for arguments that do not fit, and `Unavailable` if the system does not answer.
         """
-        return _client().enqueue(self._function, self._options, args, kwargs)
+        return self._prepared.enqueue(args, kwargs)
 
     @overload
     async def aenqueue(
@@ -109,7 +113,7 @@ class Enqueuer(Generic[F_co]):
     async def aenqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> awaited.Run[R]: ...
     async def aenqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `enqueue`, without blocking the event loop. The methods of the run are awaited too."""
-        return await _client().aenqueue(self._function, self._options, args, kwargs)
+        return await self._prepared.aenqueue(args, kwargs)
 
     @overload
     def find(
