@@ -15,7 +15,7 @@ from math import isfinite
 from operator import attrgetter, is_
 from typing import Any
 
-from dida.functions.annotations import fields_of, is_pydantic_dataclass
+from dida.functions.annotations import fields_of, is_model, is_pydantic_dataclass
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 Column = list[Any]
@@ -45,6 +45,23 @@ def is_written_as_is(value: Any) -> bool:
                     return False
             level = _joined(below)
     except AttributeError:  # a record lacks a field
+        return False
+    return True
+
+
+def are_flat_models(items: Column) -> bool:
+    """Return True for models of one class that hold only leaves, and built-in containers of leaves."""
+    kind: Any = type(items[0])
+    if not (is_model(kind) and _is_transparent(kind)) or len(set(map(type, items))) > 1:
+        return False
+    try:
+        for inner, parts in _groups(_inner_columns(kind, items)):
+            if inner in (list, tuple, dict):
+                if not all(map(is_leaf, set(map(type, _inner_columns(inner, parts)[0])))):
+                    return False
+            elif not is_leaf(inner):
+                return False
+    except AttributeError:  # a model lacks a field
         return False
     return True
 
@@ -132,9 +149,12 @@ def _groups(columns: list[Column]) -> Iterator[tuple[type, Column]]:
 
 @lru_cache(maxsize=1024)
 def _is_transparent(kind: Any) -> bool:
-    """Return True for a built-in container, or an ordinary dataclass whose JSON has exactly its fields."""
+    """Return True for a built-in container, or an ordinary dataclass or model whose JSON has exactly its fields."""
     if kind in (list, tuple, dict):
         return True
+    if is_model(kind):
+        has_own_form = kind.__pydantic_decorators__.model_serializers or issubclass(kind, _WRITTEN_AS_BASE)
+        return not (has_own_form or any(field.local for field in fields_of(kind) or ()))
     if not hasattr(kind, "__dataclass_fields__") or is_pydantic_dataclass(kind) or issubclass(kind, _WRITTEN_AS_BASE):
         return False
     fields = fields_of(kind) or ()
@@ -147,7 +167,10 @@ def _inner_columns(kind: type, parts: Column) -> list[Column]:
         return [list(chain.from_iterable(map(dict.values, parts)))]
     if kind in (list, tuple):
         return [list(chain.from_iterable(parts))]
-    return [list(map(attrgetter(field.name), parts)) for field in fields_of(kind) or ()]
+    names = [field.name for field in fields_of(kind) or ()]
+    if is_model(kind):
+        names.append("__pydantic_extra__")
+    return [list(map(attrgetter(name), parts)) for name in names]
 
 
 def _outline(kind: type, parts: Column) -> list[Any]:
