@@ -57,7 +57,9 @@ def test_lines_keep_their_texts_and_errors(old, monkeypatch):
 def test_rows_keep_their_texts(old):
     for seed in range(SEEDS):
         json = msgspec.json.encode({"input": text_of(Random(seed), TEXT)}).decode()
-        assert row_text.to_stored(None, json, False) == old(row_text).to_stored(None, json, False), f"seed {seed}"
+        assert row_text.to_stored(None, json.encode(), False) == old(row_text).to_stored(None, json, False), (
+            f"seed {seed}"
+        )
 
 
 @pytest.mark.parametrize(

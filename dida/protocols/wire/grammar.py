@@ -75,14 +75,9 @@ _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 _NOT_IN_STRINGS = re.compile(r"[\x00-\x1f]")
 """Characters that JSON requires to be escaped."""
 _BARE = re.compile(r'[^#\s"\{\[\x00-\x1f\x7f-\x9f][^\s"\{\[\x00-\x1f\x7f-\x9f]*')
-_ESCAPED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
-"""The characters that JSON allows unescaped, but that `quote` escapes in a word."""
-_NEEDS_ESCAPE = re.compile(f"[{_ESCAPED_CHARACTERS}]")
-_SHORT_WORD = 500
-"""The word length above which `quote` first checks whether a word needs any extra escaping.
-
-In a long word, searching for each of `_ESCAPED_CHARACTERS` is faster than running the regular expression.
-"""
+_ESCAPED_CHARACTERS = {0x7F: "\x7f", 0xC2: "".join(map(chr, range(0x80, 0xA0))), 0xE2: "\u2028\u2029"}
+"""The characters that JSON allows unescaped, but that `quote` escapes in a word, by their first byte in UTF-8."""
+_NEEDS_ESCAPE = re.compile(f"[{''.join(_ESCAPED_CHARACTERS.values())}]")
 _NOT_SEPARATORS = bytes(set(range(256)) - set(b",:[{"))
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
@@ -176,12 +171,19 @@ _json_lines = msgspec.json.Encoder(enc_hook=_encode_custom_type).encode_lines
 
 def quote(word: str) -> str:
     """Return the word as it goes on a line: bare if possible, else as a JSON string."""
-    if word.isalnum() or _BARE.fullmatch(word):
-        return word
-    quoted = _json(word).decode()
-    if len(word) > _SHORT_WORD and not any(each in word for each in _ESCAPED_CHARACTERS):
-        return quoted
-    return _NEEDS_ESCAPE.sub(lambda m: f"\\u{ord(m[0]):04x}", quoted)
+    return word if word.isalnum() or _BARE.fullmatch(word) else _as_string(word).decode()
+
+
+def _quoted_bytes(word: str) -> bytes:
+    return word.encode() if word.isalnum() or _BARE.fullmatch(word) else _as_string(word)
+
+
+def _as_string(word: str) -> bytes:
+    quoted = _json(word)
+    for first_byte, characters in _ESCAPED_CHARACTERS.items():  # these searches are far quicker than the expression
+        if first_byte in quoted and any(each in word for each in characters):
+            return _NEEDS_ESCAPE.sub(lambda m: f"\\u{ord(m[0]):04x}", quoted.decode()).encode()
+    return quoted
 
 
 def tag_of(line: bytes) -> str | None:
@@ -195,7 +197,7 @@ def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     first_quote = line.find(b'"')
     at = line.find(b" {", 0, len(line) if first_quote < 0 else first_quote)
     if at < 0 <= first_quote:
-        return _scan(line)
+        return _split_around_string(line, first_quote) or _scan(line)
     try:
         text = (line if at < 0 else line[:at]).decode()
         # Of all blanks only the space is printable, so that split() cuts at nothing else.
@@ -212,6 +214,26 @@ def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
         return _scan(line)
     if len(words) > MAX_WORDS - (tag is not None):
         raise BadRequest(_MANY_WORDS)
+    return tag, words, fields
+
+
+def _split_around_string(line: bytes, start: int) -> tuple[str | None, list[str], dict[str, Any]] | None:
+    """Split a valid line whose only quoted word begins at `start`. Return None for others, and for some of those.
+
+    The line stays in bytes, since one wide character would make all of it slow to decode and to encode again.
+    """
+    end = line.find(b'" ', start + 1) + 1 or len(line)
+    next_quote = line.find(b'"', end)
+    if line[start - 1 : start] != b" " or line[end - 1 : end] != b'"':
+        return None
+    if next_quote >= 0 and line.find(b" {", end, next_quote) < 0:
+        return None
+    try:
+        word = _parse_json(line[start:end])
+        tag, words, fields = _split(b"%b_%b" % (line[:start], line[end:]))
+    except (ValueError, BadRequest):
+        return None
+    words[len(line[:start].split()) - (tag is not None)] = word
     return tag, words, fields
 
 
@@ -555,11 +577,12 @@ def decode_object(text: bytes, shape: type[_Shape]) -> _Shape:
 
 def _line(tag: str | None, first: str, words: Sequence[str], fields: Mapping[str, Any]) -> bytes:
     try:
-        text = " ".join([first, *map(quote, words)]) if words else first
-        line = (text if tag is None else f"#{tag} {text}").encode()
+        parts = [(first if tag is None else f"#{tag} {first}").encode(), *map(_quoted_bytes, words)]
+        if fields:
+            parts.append(_json(fields))
     except UnicodeEncodeError:
         raise BadRequest(SURROGATES) from None
-    return b"%b %b" % (line, encode_object(fields)) if fields else line
+    return b" ".join(parts)
 
 
 _Shape = TypeVar("_Shape")

@@ -32,7 +32,7 @@ class WatchedTable(Table):
         return writes, effects
 
     def _text_of(self, job: Job) -> str:
-        return to_stored(job, msgspec.json.encode(job, enc_hook=str).decode())
+        return to_stored(job, msgspec.json.encode(job, enc_hook=str))
 
 
 class LongRows:

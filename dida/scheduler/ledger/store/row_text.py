@@ -39,17 +39,19 @@ In such a row, escapes may cost more memory than they save.
 """
 MIN_WIDE_ROW_BYTES = 1000
 """The size of JSON, in bytes, below which `WIDE_BYTES_PER_CHARACTER` does not apply."""
+_FIRST_BYTES_OF_LATIN_1 = b"\xc2\xc3"
+_FIRST_BYTES_BEYOND_16_BITS = b"\xf0\xf1\xf2\xf3\xf4"
 
 
-def to_stored(row: Row, json: str, may_compress: bool = True) -> str:
+def to_stored(row: Row, encoded: bytes, may_compress: bool = True) -> str:
     """Return the text to store for a row with that JSON."""
-    size = len(json) if json.isascii() else len(json.encode())
+    json, size = encoded.decode(), len(encoded)
     is_wide = size >= MIN_WIDE_ROW_BYTES and size > WIDE_BYTES_PER_CHARACTER * len(json)
     is_worth_it = is_wide or (size >= MIN_TASK_ROW_BYTES and _repeats_arguments(row))
     if is_worth_it and may_compress and PREFIX not in json:  # backups find their blobs by searching the stored text
-        compressed = b2a_base64(zlib.compress(json.encode(), 1), newline=False).decode()
+        compressed = b2a_base64(zlib.compress(encoded, 1), newline=False).decode()
         return (COMPRESSED + compressed).ljust(size // MAX_COMPRESSION_RATIO)
-    return json if is_wide or json.isascii() else _escaped(json)
+    return json if is_wide or json.isascii() else _escaped(json, encoded)
 
 
 def from_stored(text: str) -> str:
@@ -74,13 +76,15 @@ def _repeats_arguments(row: Row) -> bool:
     )
 
 
-def _escaped(json: str) -> str:
-    """Return the same JSON in ASCII."""
-    if "\\x" not in json and "\x7f" not in json:
-        # Python's escapes are JSON's, except for the short form and for characters beyond 16 bits.
-        escaped = json.encode("ascii", "backslashreplace")
-        if b"\\U" not in escaped:
-            return escaped.replace(b"\\x", b"\\u00").decode()
+def _escaped(json: str, encoded: bytes) -> str:
+    """Return the same JSON in ASCII. `encoded` is its UTF-8, in which a single byte is found at once."""
+    # Python's escapes are JSON's, except for the short form of Latin-1, and for characters beyond 16 bits.
+    if b"\x7f" not in encoded and not any(byte in encoded for byte in _FIRST_BYTES_BEYOND_16_BITS):
+        has_latin_1 = any(byte in encoded for byte in _FIRST_BYTES_OF_LATIN_1)
+        if not has_latin_1:
+            return json.encode("ascii", "backslashreplace").decode()
+        if b"\\x" not in encoded:
+            return json.encode("ascii", "backslashreplace").replace(b"\\x", b"\\u00").decode()
 
     # Quoting it is the next fastest way. It also escapes backslashes and quotes, which is undone. JSON never has a NUL.
     quoted = encode_basestring_ascii(json)[1:-1]

@@ -43,7 +43,7 @@ def parts(text: str, length: int = 0) -> list[str]:
 
 def record_of(row: Row) -> Writes:
     """Return the storage write for a short row, without adding the row to a table. See `Table.add_committed`."""
-    return {f"{TAGS[type(row)]}/{row.id}": to_stored(row, _encode(row).decode(), may_compress=False)}
+    return {f"{TAGS[type(row)]}/{row.id}": to_stored(row, _encode(row), may_compress=False)}
 
 
 def _names(key: str, count: int) -> Iterator[str]:
@@ -157,7 +157,7 @@ class Table:
         writes: Writes = {}
         for kind, id in self._dirty:
             key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
-            text = None if row is None else to_stored(row, _encode(row).decode())
+            text = None if row is None else to_stored(row, _encode(row))
             if text and PREFIX in text:
                 self.blobs[kind, id] = digests_in(text)
             elif self.blobs:
