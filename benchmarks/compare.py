@@ -7,8 +7,9 @@ The row `leader` has Celery's tasks at saturation with simulated workers, and co
 The row `packing` is the same with the default retention, once the leader is packing the tasks that have ended.
 AGE in the environment sets the number of tasks that come before its turns.
 The row `map` is `task.map` with one storage node, where the other durable rows have three. It counts the sender too.
-So do the rows `senders`, `lone-send`, `random-sends` and `workflow`. The rate of the last three is 1 / p50, and
-`slow-senders` has 2 ms more for each sync.
+So do the rows `senders`, `lone-send`, `lone-task`, `random-sends` and `workflow`. The rate of the last four is 1 / p50,
+as is that of `lone-chain`, and `slow-senders` has 2 ms more for each sync. The rows `senders-own` and `senders-leader`
+have the load of `senders`, but count only the CPU time of the senders, or of the scheduler.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -37,6 +38,7 @@ REQUESTS = {
 """Rows of requests: storage nodes, requests in flight on each of 50 connections, line."""
 CHAINS = {
     "chain-async": (1, "AsyncOperator", 1500),
+    "lone-chain": (1, "PlainOperator", 300),
     "chain-plain": (1, "PlainOperator", 1500),
     "chain-state": (4, "ReadWriteOperator", 500),
 }
@@ -46,6 +48,9 @@ DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing":
 NATIVE = {
     "senders": ("rate", 2000),
     "slow-senders": ("rate", 1200),
+    "senders-own": ("sender_cpu", 2000),
+    "senders-leader": ("rate", 2000),
+    "lone-task": ("latency", 200),
     "lone-send": ("lone_send", 600),
     "random-sends": ("random_send", 400),
     "workflow": ("workflow", 200),
@@ -73,6 +78,14 @@ def nodes_cpu() -> float:
     return sum(time.clock_gettime(~int(child) << 3 | 2) for child in children)  # clock_getcpuclockid(3)
 
 
+def scheduler_below(pid: int) -> int:
+    """Return the process of the scheduler that a `dida up` has started."""
+    from benchmarks.common.process_tree import descendants, proc_files
+
+    (found,) = (path for path, words in proc_files(descendants([pid]), "cmdline") if "\0dida-scheduler\0" in words)
+    return int(found.parent.name)
+
+
 @contextmanager
 def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float]]]:
     """Start a row's nodes from the clone that this process runs in. Yield its load, which returns requests and rate."""
@@ -94,7 +107,10 @@ def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float
         with chains(replicas) as system:
             time.sleep(0.3)  # older clones do not wait until every replica has the records
             system.one_by_one(20, *[operator] * 3)
-            yield lambda: (runs, system.at_once(runs, [operator] * 3))
+            if row == "lone-chain":
+                yield lambda: (runs, 1000 / system.one_by_one(runs, *[operator] * 3).p50)
+            else:
+                yield lambda: (runs, system.at_once(runs, [operator] * 3))
 
 
 @contextmanager
@@ -142,7 +158,14 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
                     return running.measure(name, max(1, runs // CELERY_SENDERS))
                 return 1000 / running.measure(name, runs)
 
-            yield partial(measure, rate, [os.getpid()])
+            def own_cost() -> Turn:
+                seconds = running.measure(name, max(1, runs // CELERY_SENDERS))
+                return Turn(1 / seconds, 100_000 * seconds)
+
+            if row == "senders-own":
+                yield own_cost
+            else:
+                yield partial(measure, rate, [scheduler_below(running.pid) if row == "senders-leader" else os.getpid()])
     elif row == "celery":
         with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:
             each = max(1, runs // CELERY_SENDERS)

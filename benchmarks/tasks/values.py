@@ -1,6 +1,6 @@
 """What a task costs that takes a value and returns another, beside Celery on Redis and beside the clone of `--with`.
 
-The CPU time is that of all processes, including the sender. The targets are for a clone of 41f960a6.
+The CPU time is that of all processes, including the sender. The targets are for a clone of 985e4b0b.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ SIZES = {
     "20 kB": (20_000, 6),
     "100 kB": (100_000, 4),
     "200 kB": (200_000, 4),
-    "400 kB": (400_000, 2),
     "5 MB": (5_000_000, 1),
 }
 """The bytes of a value's JSON, and the tasks in a turn for each second of `--seconds`."""
 TARGETS = (
-    ("json_text", "200 kB", 1, 0.45),
-    ("json_text", "400 kB", 1, 0.45),
-    ("json_text", "200 kB", 8, 0.5),
-    ("prose", "200 kB", 1, 0.85),
-    ("workflow", "100 kB", 1, 0.55),
-    ("html", "1 kB", 1, 1.03),
-    ("record", "100 B", 1, 1.03),
+    ("prose", "200 kB", 1, 0.75),
+    ("models", "200 kB", 1, 0.75),
+    ("models", "20 kB", 1, 1.1),
+    ("json_text", "200 kB", 1, 1.1),
+    ("json_text", "200 kB", 8, 1.1),
+    ("workflow", "100 kB", 1, 1.1),
+    ("html", "1 kB", 1, 1.1),
+    ("record", "100 B", 1, 1.1),
     ("html", "200 kB", 1, 1.1),
     ("accents", "100 kB", 1, 1.1),
     ("dictionaries", "20 kB", 1, 1.1),

@@ -76,6 +76,20 @@ def rate(count):
         return SENDERS * count / (time.perf_counter() - began)
 
 
+def timed_send_all(count):
+    """Return the CPU seconds that `send_all` takes."""
+    before = time.process_time()
+    send_all(count)
+    return time.process_time() - before
+
+
+def sender_cpu(count):
+    """Return the senders' CPU seconds for a task, under the load of `rate`."""
+    with multiprocessing.get_context("fork").Pool(SENDERS) as pool:
+        pool.map(send_all, [3] * SENDERS, 1)
+        return sum(pool.map(timed_send_all, [count] * SENDERS, 1)) / (SENDERS * count)
+
+
 def latency(count):
     """Return the median of the milliseconds from a send to its result."""
     times = []
