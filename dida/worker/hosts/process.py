@@ -230,7 +230,7 @@ class RunnerProcess(ChildProcess):
         self._due[id] = self.used + finite(connection.limit)
         start = connection.open(id, self.send, "lines")
         if attached is None:
-            self.send(start)
+            self.send(start, is_urgent=connection.request.is_urgent)
         else:
             attached.cancel()  # another runner may have declined the attempt
             attached.answer = self.ask(
@@ -252,12 +252,12 @@ class RunnerProcess(ChildProcess):
         self.send(question(id))
         return answer
 
-    def send(self, message: m.Message) -> None:
-        """Send a message. Starts, and all messages to a busy runner, leave at the end of the reactor's iteration."""
+    def send(self, message: m.Message, is_urgent: bool = True) -> None:
+        """Send a message. It leaves at the end of the reactor's iteration, unless it is urgent and the runner idle."""
         line = grammar.to_json(message) + b"\n"
         if self._gathered:
             self._gathered.append(line)
-        elif len(self.steps) + self.open_turns > 1 or isinstance(message, m.Start):
+        elif len(self.steps) + self.open_turns > 1 or not is_urgent:
             self._gathered.append(line)
             self._reactor.callLater(0, self._flush)
         else:
