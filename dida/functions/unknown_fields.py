@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -52,8 +52,8 @@ class UnknownFields:
 
     def _find(self, value: Any, stored: Any, known: Any) -> _Part | None:
         value = _unwrapped(value)
-        if isinstance(known, list) and isinstance(stored, list) and _has_items(value, known):
-            for each in zip(value, _in_order_of(known, stored), known, strict=True):
+        if isinstance(known, list) and isinstance(stored, list) and _has_items(value, known) and _is_nested(known):
+            for each in zip(value, stored if stored == known else _in_order_of(known, stored), known, strict=True):
                 self._find(*each)
         if not (isinstance(known, dict) and isinstance(stored, dict)):
             return None
@@ -68,7 +68,7 @@ class UnknownFields:
 
     def _add(self, predecessor: _Part | None, value: Any, data: Any) -> Any:
         value = _unwrapped(value)
-        if isinstance(data, list) and _has_items(value, data):
+        if isinstance(data, list) and _has_items(value, data) and _is_nested(data):
             return [self._add(None, *each) for each in zip(value, data, strict=True)]
         if not isinstance(data, dict):
             return data
@@ -87,6 +87,11 @@ def _unwrapped(value: Any) -> Any:
 
 def _has_items(value: Any, data: list[Any]) -> bool:
     return isinstance(value, list | tuple) and len(value) == len(data)
+
+
+def _is_nested(parts: Iterable[Any]) -> bool:
+    """Return True if any of these JSON values is an object or an array, and so may hold fields."""
+    return not {dict, list}.isdisjoint(map(type, parts))
 
 
 def _in_order_of(known: list[Any], stored: list[Any]) -> list[Any]:
@@ -113,7 +118,9 @@ def _in_order_of(known: list[Any], stored: list[Any]) -> list[Any]:
 
 
 def _members(value: Any, data: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the parts of a dictionary or a record with their keys in its JSON `data`."""
+    """Yield the parts of a dictionary or a record with their keys in its JSON `data`, unless all are scalars."""
+    if not _is_nested(data.values()):
+        return
     if isinstance(value, Mapping):
         if value.keys() == data.keys():
             yield from value.items()
