@@ -2,11 +2,12 @@
 
 The checks work on columns, such as one field of all records in a list. A column is examined in C, whereas a walk runs
 Python for each part. In case of doubt a check returns False, and leaves the decision to that walk. All checks expect a
-value that has been written as JSON, and so does not contain itself.
+value that has been written as JSON. It can contain itself only below a model, whose JSON may omit the way back.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
@@ -33,6 +34,7 @@ def is_written_as_is(value: Any) -> bool:
     That is so if the value contains no set, secret, NaN or infinity, and no instance of a class that could hide one.
     """
     level = [[value]]
+    seen: set[int] = set()  # it stays empty until the first model
     try:
         while level:
             below: list[Column] = []
@@ -40,6 +42,8 @@ def is_written_as_is(value: Any) -> bool:
                 if kind is float and not all(map(isfinite, parts)):
                     return False
                 if _is_transparent(kind):
+                    if (seen or is_model(kind)) and not _are_new(kind, parts, seen):
+                        return False
                     below += _inner_columns(kind, parts)
                 elif not is_leaf(kind) or hasattr(kind, "get_secret_value"):
                     return False
@@ -47,6 +51,15 @@ def is_written_as_is(value: Any) -> bool:
     except AttributeError:  # a record lacks a field
         return False
     return True
+
+
+def _are_new(kind: type, parts: Column, seen: set[int]) -> bool:
+    """Add the ids of containers or records to `seen`. Return False if one is met again, as it is in a cycle."""
+    if kind in (list, tuple, dict):
+        parts = list(filter(None, parts))  # an empty one leads nowhere, and all empty tuples are one object
+    expected = len(seen) + len(parts)
+    seen.update(map(id, parts))
+    return len(seen) == expected
 
 
 def are_flat_models(items: Column) -> bool:
@@ -153,7 +166,11 @@ def _is_transparent(kind: Any) -> bool:
     if kind in (list, tuple, dict):
         return True
     if is_model(kind):
-        has_own_form = kind.__pydantic_decorators__.model_serializers or issubclass(kind, _WRITTEN_AS_BASE)
+        has_own_form = (
+            kind.__pydantic_decorators__.model_serializers
+            or kind.model_dump is not sys.modules["pydantic"].BaseModel.model_dump
+            or issubclass(kind, _WRITTEN_AS_BASE)
+        )
         return not (has_own_form or any(field.local for field in fields_of(kind) or ()))
     if not hasattr(kind, "__dataclass_fields__") or is_pydantic_dataclass(kind) or issubclass(kind, _WRITTEN_AS_BASE):
         return False

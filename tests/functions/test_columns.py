@@ -134,3 +134,63 @@ def test_colliding_keys_in_one_row_of_a_table_are_refused(odd):
     rows = [{"more": {number: 0}} for number in range(50)] + [{"more": odd}]
     with pytest.raises(InvalidValue, match="two keys"):
         Codec(list[dict[str, Any]], is_result=True).encode(rows, "it")
+
+
+class Named(pydantic.BaseModel):
+    name: str
+
+
+class Team(pydantic.BaseModel):
+    members: list[Named] = []
+
+
+class Member(Named):
+    """In a `Team` it is written as a `Named`, and so without its team."""
+
+    team: Any = None
+
+
+class Player(Member):
+    @pydantic.field_serializer("team")
+    def without_players(self, team):
+        return "ours"
+
+
+@pytest.mark.parametrize("kind", [Member, Player])
+def test_models_that_refer_to_each_other_beside_their_json_are_read_once(monkeypatch, kind):
+    team = Team()
+    team.members = [kind(name=f"member {number}", team=team) for number in range(100)]
+    value = team if kind is Member else team.members
+    inner = columns._inner_columns
+
+    def limited(kind, parts):
+        assert len(parts) <= 100
+        return inner(kind, parts)
+
+    monkeypatch.setattr(columns, "_inner_columns", limited)
+    assert to_json(value, "it").count("member ") == 100
+
+
+class Labelled(Named):
+    @property
+    def labels(self):
+        return {8, 1, 0}
+
+    def model_dump(self, **options):
+        return {**super().model_dump(**options), "labels": list(self.labels)}
+
+
+def test_a_set_that_a_models_own_dump_adds_is_sorted():
+    assert to_json([Labelled(name="a") for _ in range(100)], "it").endswith('"labels":[0,1,8]}]')
+
+
+class Row(pydantic.BaseModel, extra="allow"):
+    more: Any = ()
+
+
+def test_ordinary_models_need_no_walk(monkeypatch):
+    monkeypatch.setattr(json_text, "_sort_sets", pytest.fail)
+    monkeypatch.setattr(comparison, "_parts", pytest.fail)
+    rows = [Row(more=[Row(more=None), [number]]) for number in range(100)]
+    assert to_json([*rows, Row(), Row()], "it").endswith('{"more":[]}]')
+    assert not list(differences(rows, deepcopy(rows), list[Row], {Row}))
