@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
@@ -255,3 +256,18 @@ def test_a_task_that_was_sent_to_a_real_system_runs_in_each_test_system(project,
         with local_client():
             assert double.enqueue(number).value() == 2 * number
     assert len(project.requests(Run)) == 1
+
+
+def test_preparing_a_send_holds_no_lock_that_a_forked_child_would_inherit(project, monkeypatch):
+    project.start(3000)
+    prepare = enqueuing.PreparedSend
+
+    def prepare_while_another_thread_sends(*arguments):
+        monkeypatch.setattr(enqueuing, "PreparedSend", prepare)
+        threads.submit(double.options(priority=2).enqueue, 2).result(timeout=5)
+        return prepare(*arguments)
+
+    monkeypatch.setattr(enqueuing, "PreparedSend", prepare_while_another_thread_sends)
+    with ThreadPoolExecutor(1) as threads:
+        double.options(priority=1).enqueue(1)
+    assert [each.priority for each in project.requests(Run)] == [2, 1]

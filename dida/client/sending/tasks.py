@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cached_property, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.client.sending.enqueue_options import ON_COMMIT, EnqueueOptions, run_options
@@ -40,10 +40,14 @@ class Enqueuer(Generic[F_co]):
     def __init__(self, function: F_co, options: tuple[Mapping[str, Any], ...] = ()) -> None:
         self._function = function
         self._options = options
+        self._send: Any = None
 
-    @cached_property
+    @property
     def _prepared(self) -> Any:
-        return _client().PreparedSend(self._function, self._options)
+        # In Python 3.11, `cached_property` has one lock for all instances, which a fork can leave locked for good.
+        if self._send is None:
+            self._send = _client().PreparedSend(self._function, self._options)
+        return self._send
 
     @documented(RunOptions)
     def options(self, **options: Unpack[EnqueueOptions]) -> Enqueuer[F_co]:
