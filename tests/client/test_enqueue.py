@@ -8,6 +8,7 @@ from datetime import date
 import pytest
 
 import dida
+from dida.blobs.references import pack
 from dida.client import awaited
 from dida.errors import BadRequest, NoSuchRun, UserError
 from dida.functions.origin import sql_body
@@ -195,3 +196,12 @@ def test_a_parameter_may_have_the_name_of_one_of_ours(dida_client):
         return self + key + function
 
     assert names.enqueue(self=1, key=2, function=3).value() == 6
+
+
+def test_an_argument_that_looks_like_a_blob_reference_arrives_as_it_is(dida_client):
+    @dida.task
+    def length(text: str) -> int:
+        return len(text)
+
+    lookalike = str.__str__(pack("a" * 10**6, "it"))
+    assert length.enqueue(lookalike).value() == len(lookalike)

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from dida.errors import InvalidValue
-from dida.functions import columns, comparison, encoding, json_text
+from dida.functions import columns, comparison, encoding, json_text, unset_fields
 from dida.functions.comparison import differences
 from dida.functions.encoding import Codec, codec
 from dida.functions.json_text import to_json
@@ -194,3 +194,24 @@ def test_ordinary_models_need_no_walk(monkeypatch):
     rows = [Row(more=[Row(more=None), [number]]) for number in range(100)]
     assert to_json([*rows, Row(), Row()], "it").endswith('{"more":[]}]')
     assert not list(differences(rows, deepcopy(rows), list[Row], {Row}))
+
+
+def test_the_extra_fields_of_models_get_the_closer_look():
+    rows = [Row() for _ in range(100)]
+    assert to_json([*rows, Row(extra={8, 1, 0})], "it").endswith('"extra":[0,1,8]}]')
+    found = differences([*rows, Row(extra=1)], [*rows, Row(extra=2)], list[Row], {Row})
+    assert [each.path for each in found] == ["[100].extra"]
+
+
+class WideRow(Row):
+    wide: int = 0
+
+
+@pytest.mark.parametrize(
+    "odd", [WideRow(more=1), Row(more=Row()), Row(more=[Row()]), Row(more={"a": Row()}), Row(more=1, extra=Row())]
+)
+def test_each_model_of_a_long_list_keeps_its_own_unset_fields(monkeypatch, odd):
+    rows = [Row(), odd, *(Row(more=number) if number % 2 else Row() for number in range(20))]
+    by_columns = unset_fields.describe_unset(rows)
+    monkeypatch.setattr(unset_fields, "are_flat_models", lambda items: False)
+    assert by_columns == unset_fields.describe_unset(rows)
