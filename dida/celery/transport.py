@@ -195,7 +195,7 @@ class Channel(virtual.Channel):
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
             key = series.next_key() if series else None
-            request = _template(task.name).request(client._talk, input, key=key, **fields)
+            request = _template(task.name).request_of(client, input, key=key, **fields)
             if bulk is None:
                 start(client, request)
         if bulk is not None:

@@ -145,7 +145,7 @@ class Submission:
             bulk.flush()
             bulk = None
         with connected(self._options, began + self._options.timeout, self._action) as client:
-            request = self._template().request(client._talk, self._input, self._info, self._request_id)
+            request = self._template().request_of(client, self._input, self._info, self._request_id)
             request = replace(request, retry=self._has_key, call=self._info)
             if bulk is None:
                 self._start(client, request)

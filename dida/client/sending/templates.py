@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dida.client.requests.conversation import Conversation
 from dida.client.requests.run_calls import Operator
 from dida.protocols.wire.runs import CallInfo, Run
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 
 class RequestTemplate:
@@ -31,3 +34,7 @@ class RequestTemplate:
         else:
             blank = self._blank = self._blank or talk.blank_request([self._operator], self.fields)
         return talk.complete_request(blank, input, call, key, **fields)
+
+    def request_of(self, client: Client, input: str, call: CallInfo | None, key: str | None, **fields: Any) -> Run:
+        """Like `request`, for the framework adapters, which have only a client."""
+        return self.request(client._talk, input, call, key, **fields)
