@@ -31,9 +31,8 @@ from dida.celery.outbox import Beat, current_outbox, send_through
 from dida.celery.replies import Replies, Unsupported
 from dida.celery.sending import Unroutable, current_series, holds_back
 from dida.celery.sensitive_messages import HEADER, carried_operators, with_inherited_mark
-from dida.client.lowlevel import ask_leader, store_input
+from dida.client.lowlevel import RequestTemplate, ask_leader, store_input
 from dida.client.sending.shared import Destination, create_queue, submit, test_client
-from dida.client.sending.templates import RequestTemplate
 from dida.errors import DidaError, IdInUse, UserError, plain
 from dida.functions.origin import bulk_for_send, on_direct_call, with_origin
 from dida.functions.warnings import collector

@@ -17,10 +17,9 @@ from msgspec.structs import replace
 
 from dida.base.arguments import format_arguments
 from dida.blobs.references import MAX_ON_LINE, size_on_line
-from dida.client.lowlevel import store_input
+from dida.client.lowlevel import RequestTemplate, store_input
 from dida.client.sending.shared import check_can_send, submit
 from dida.client.sending.task_options import current_options
-from dida.client.sending.templates import RequestTemplate
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected
