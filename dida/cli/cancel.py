@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,7 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, is_terminal, warn
 from dida.cli.runs import FAILED, all_pages, emit_runs, selection, whole_id, with_filters, with_key
+from dida.client.results import RunStatus
 from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, NoSuchRun
 
 if TYPE_CHECKING:
@@ -30,23 +31,23 @@ ENDED = ("done", "failed", "cancelled")
 @with_key
 @click.option("--dry-run", is_flag=True, help="with a filter: only list the runs that would be cancelled")
 @asks
-def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **filters: Any) -> None:
+def cancel(runs: tuple[str, ...], dry_run: bool, phase: str | None, url: str | None, form: str, **filters: Any) -> None:
     """Cancel runs, by their ids or by filters; their writes remain (verb: cancel)."""
     from dida.cli.cancel_plan import plan_cancellation
 
-    has_filter = any(value for name, value in filters.items() if name != "expected")
+    has_filter = bool(phase) or any(value for name, value in filters.items() if name != "expected")
     if has_filter == bool(runs):
         raise click.UsageError("expected either the ids of runs or a filter, such as --tag map=KEY")
     if runs and dry_run:
         raise click.UsageError("--dry-run needs a filter: dida show RUN shows a single run")
-    if filters["state"] in ENDED or filters["phase"] in ENDED or filters["cause"]:
+    if filters["state"] in ENDED or phase in ENDED or filters["cause"]:
         raise click.UsageError("only open runs can be cancelled: change --state, --phase or --cause")
 
     if runs:
         with system(url) as d:
             _cancel_by_id(d, runs, form)
         return
-    request = selection(**filters | {"state": "going on"})
+    request = selection(**filters | {"state": "going on", "phase": phase})
     with system(url) as d:
         # All are listed first, so a sender that replaces cancelled runs cannot keep the command going.
         found = list(all_pages(d, request))
@@ -86,11 +87,11 @@ def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None
         warn(f"the cancelled workflows have not yet stopped {counted(len(calls), 'call')}, such as {min(calls)}")
 
 
-def _status(d: Client, run: str) -> Mapping[str, Any]:
+def _status(d: Client, run: str) -> RunStatus:
     try:
         return d.find(run).status()
     except NoSuchRun:
-        return {}
+        return RunStatus()
 
 
 def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
@@ -113,7 +114,7 @@ def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
         for refusal in refusals:
             warn(refusal)
         cancelled = [run for run, is_accepted in done.items() if is_accepted]
-        compensating = sum(1 for each in runs if each.get("phase") == "compensating" and done.get(each.run))
+        compensating = sum(1 for each in runs if each.phase == "compensating" and done.get(each.run))
         line = f"cancelled {counted(len(cancelled) - compensating, 'run')}"
         if compensating == 1:
             line += "; 1 was already compensating, and goes on with that"

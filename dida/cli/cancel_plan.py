@@ -9,17 +9,16 @@ Compensations are spared. Other cleanup runs, such as failure hooks, are spared 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import dropwhile
-from typing import Any
 
 from attrs import Factory, define
 
-from dida.client.results import RunInfo
+from dida.client.results import RunInfo, RunStatus
 from dida.console.tables import counted
 from dida.protocols.wire.runs import COMPENSATION, EPILOGUE, GOING_ON
 
-Status = Mapping[str, Any]
+Status = RunInfo | RunStatus
 
 
 @define
@@ -52,9 +51,9 @@ class CancellationPlan:
             path = self.skipped[call]
             for place, workflow in enumerate(path):
                 status = status_of(workflow)
-                if status.get("cancel_pending"):
+                if status.cancel_pending:
                     runs += [*path[place + 1 :], call]
-                if status.get("phase") != "compensating":  # only then has it passed the cancellation on
+                if status.phase != "compensating":  # only then has it passed the cancellation on
                     break
         return list(dict.fromkeys(runs))
 
@@ -82,13 +81,13 @@ def plan_cancellation(
     """Decide whether to cancel each matching run, spare it, or let its workflow cancel it.
 
     `are_named` is True if the user's filter names a task or a key. `status_of` looks up a workflow that is not in
-    `matches`. It returns an empty mapping if the workflow no longer exists.
+    `matches`. It returns an empty status if the workflow no longer exists.
     """
     known: dict[str, Status] = {run.run: run for run in matches}
     matching = set(known)
 
     def workflows_above(run: Status) -> Iterator[str]:
-        while parent := run.get("parent"):
+        while parent := run.parent:
             yield parent
             if parent not in known:
                 known[parent] = status_of(parent)
@@ -96,12 +95,12 @@ def plan_cancellation(
 
     plan = CancellationPlan()
     for run in matches:
-        purpose = run.get("purpose", "")
+        purpose = run.purpose or ""
         if purpose == COMPENSATION or (purpose == EPILOGUE and not are_named):
             plan.spared[purpose] += 1
         elif matching.isdisjoint(workflows_above(run)):
             plan.runs.append(run)
-            open_workflows = [id for id in workflows_above(run) if known[id].get("state") == GOING_ON]
+            open_workflows = [id for id in workflows_above(run) if known[id].state == GOING_ON]
             plan.continuing.update(open_workflows[-1:])
         else:
             outermost_first = reversed(list(workflows_above(run)))

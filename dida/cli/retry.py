@@ -72,6 +72,7 @@ def retry(
     waits: str | None,
     failed: bool,
     dry_run: bool,
+    phase: str | None,
     limit: int | None,
     detach: bool,
     timeout: float | None,
@@ -80,7 +81,7 @@ def retry(
     **filters: Any,
 ) -> None:
     """Continue a failed run at its failed step (verb: retry)."""
-    given = {name for name, value in filters.items() if value or value is False}
+    given = {name for name, value in {**filters, "phase": phase}.items() if value or value is False}
     if (run and failed) or not (run or failed or (redo and given)):
         raise click.UsageError("expected either RUN or --failed, or --redo with a filter")
     if fresh and continue_:
@@ -91,7 +92,7 @@ def retry(
         raise click.UsageError("--dry-run needs --failed or --redo")
     if run and (limit or given - ({"version"} if redo else set())):
         raise click.UsageError("the filters need --failed or --redo, without RUN")
-    if failed and filters["phase"] not in (None, "failed", "cancelled", "parked"):
+    if failed and phase not in (None, "failed", "cancelled", "parked"):
         advice = "leave out --failed" if redo else "change --phase"
         raise click.UsageError(f"only failed, cancelled and parked runs can be retried in bulk: {advice}")
 
@@ -105,9 +106,9 @@ def retry(
             return
 
         if failed:
-            filters["phase"] = filters["phase"] or "failed"
-        filters["expected"] = bool(filters["expected"])
-        found = _matching_workflows(d, filters)[:limit] if redo else _matching(d, filters, limit)
+            phase = phase or "failed"
+        filters |= {"phase": phase, "expected": bool(filters["expected"])}
+        found = _matching_workflows(d, filters, phase)[:limit] if redo else _matching(d, filters, limit)
         if not dry_run:
             _retry_all(d, found[::-1], options, detach, timeout, form)
         elif redo:
@@ -142,7 +143,7 @@ def _warn_of_children(plan: RedoInfo) -> None:
         warn(f"run {plan.run} has such a call inside a successful child workflow too: to redo that, add {advice}")
 
 
-def _matching_workflows(d: Client, filters: dict[str, Any]) -> list[RunInfo]:
+def _matching_workflows(d: Client, filters: dict[str, Any], phase: str | None) -> list[RunInfo]:
     """Return the open and failed outermost workflows that match, or that have a call which does, newest first.
 
     Cancelled ones count only if the filters ask for that phase.
@@ -155,18 +156,18 @@ def _matching_workflows(d: Client, filters: dict[str, Any]) -> list[RunInfo]:
             status = d.find(id).status()
         except NoSuchRun:
             return None
-        return outermost(status["parent"]) if "parent" in status else RunInfo(status)
+        return outermost(status.parent) if status.parent else RunInfo(status)
 
-    phase, state = filters["phase"], filters["state"]
+    state = filters["state"]
     choices = [{}] if phase or state else [{"state": "going on"}, {"phase": "failed"}]
     matches = [run for choice in choices for run in all_pages(d, selection(**filters | choice))]
     listed = {run.run: run for run in matches}
     found, archived = {}, []
     for match in matches:
-        run = match if "parent" not in match else listed.get(match["parent"])
-        if run is None or "parent" in run:
-            run = outermost(match["parent"])
-        if run is None or not run.get("flow") or run.phase == "done":
+        run = listed.get(match.parent) if match.parent else match
+        if match.parent and (run is None or run.parent):
+            run = outermost(match.parent)
+        if run is None or not run.flow or run.phase == "done":
             continue
         if not _has_wanted_phase(run, phase, state):
             continue
@@ -198,7 +199,7 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
     @cache
     def compensations(flow: str) -> list[str]:
         try:
-            return list(d.find(flow).status().get("failed_compensations", ()))
+            return d.find(flow).status().failed_compensations or []
         except NoSuchRun:
             return []
 
@@ -210,11 +211,11 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
         if run.archived:
             archived.append(run.run)
             return False
-        return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
+        return not run.parent or run.phase == "parked" or run.run in compensations(run.parent)
 
     found = list(islice(filter(can_be_retried, all_pages(d, selection(**filters))), limit))
     _warn_of_archived(archived)
-    retried_with_flow = {id for run in found for id in run.get("failed_compensations", ())}
+    retried_with_flow = {id for run in found for id in run.failed_compensations or ()}
     return [run for run in found if run.run not in retried_with_flow]
 
 
@@ -257,6 +258,7 @@ def _retry_all(
     from dida.console.reasons import exception_first
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
+    from dida.protocols.wire.run_reports import read_report
 
     started: list[Run] = []
     awaited: list[Run] = []
@@ -280,11 +282,13 @@ def _retry_all(
         for run in () if detach else awaited:
             shown = wait_for(run, timeout and round(max(0.0, ends - monotonic()), 1)).shown
             results[run.id] = {name: shown[name] for name in ("state", "phase", "output", "reason") if name in shown}
-            reason_parts[run.id] = shown.get("reason_parts")
+            reason_parts[run.id] = read_report(shown).reason_parts
     finally:  # an interrupted command still reports what it has done
         rows = [{"run": id, **result} for id, result in results.items()]
         accepted = {run.id for run in started}
-        lines = [f"{id}  {result['phase'] if id in accepted else 'refused'}" for id, result in results.items()]
+        lines = [
+            f"{id}  {read_report(result).phase if id in accepted else 'refused'}" for id, result in results.items()
+        ]
         emit(form, {"runs": rows}, lambda page: lines, [run.id for run in started], "runs")
         failures = [row for row in rows if "reason" in row]
         for row in failures:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from dida.client.effects import Call
 from dida.client.outcomes import RunFailed, Started
 from dida.client.requests.conversation import Conversation
+from dida.client.results import RunStatus
 from dida.errors import BadRequest, DidaError, NoSuchRun
 from dida.protocols.wire.run_ids import HASH_CHARACTERS, is_run_id, is_whole_id
 
@@ -65,9 +66,10 @@ def _confirm_now(talk: Conversation, run: Started) -> Call[None]:
         _confirm(run, (yield from talk.progress(run.id, 0.0, fetch=False)))
 
 
-def _confirm(run: Started, status: Mapping[str, Any]) -> None:
-    operators = [step["operator"] for step in status.get("steps", ())]
-    operators += [status.get("operator"), *status.get("remaining", ())]
+def _confirm(run: Started, fields: Mapping[str, Any]) -> None:
+    status = RunStatus(fields)
+    operators = [step["operator"] for step in status.steps or ()]
+    operators += [status.operator, *(status.remaining or ())]
     if run.unconfirmed_task not in operators:
         advice = "use the find of its own task, or of a client"
         raise NoSuchRun(run.id, f"it is not a run of {run.unconfirmed_task}: {advice}") from None

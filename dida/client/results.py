@@ -1,4 +1,8 @@
-"""Typed results of a client's queries. Each is also the dictionary that the node sent: `step.ms == step["ms"]`."""
+"""Typed results of a client's queries. Each is also the dictionary that the node sent: `step.ms == step["ms"]`.
+
+The classes for runs repeat the names of `dida.protocols.wire.run_reports` for users' type checkers, and so that a
+sender need not import that module. A test keeps them equal.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +85,38 @@ class RunInfo(_Fields):
     waiting_for: str | None
     tags: dict[str, str] | None
     archived: bool | None
+    turn_holder: str | None
+    warnings: list[str] | None
+    unique: str | None
+    batch: int | None
+    wrote: list[str] | None
+    """In a search by record, the versions of it that the run has written."""
+    arguments: str | None
+    id: str | None
+    """The id that the client chose for the run, such as its idempotency key."""
+    traceparent: str | None
+    code: str | None
+    earlier_codes: list[str] | None
+    build: str | None
+    sent_by: str | None
+    last_error: str | None
+    next_attempt: float | None
+    in_backoff: bool | None
+    sensitive: bool | None
+    sensitive_error: bool | None
+    durable: bool | None
+    queue_key: str | None
+    priority: int | None
+    schedule: str | None
+    flow: bool | None
+    parent: str | None
+    signals: list[dict[str, Any]] | None
+    cancel_pending: bool | None
+    compensated: bool | None
+    failed_compensations: list[str] | None
+    own_failure: bool | None
+    purpose: str | None
+    reason_parts: dict[str, Any] | None
 
 
 class RunStatus(_Fields):
@@ -122,6 +158,50 @@ class RunStatus(_Fields):
     archived: bool | None
     cut: bool | None
     """True if a long value was truncated when the run was archived."""
+    start: float | None
+    began: float | None
+    ms: float
+    rounds: int
+    current: dict[str, Any] | None
+    remaining: list[str] | None
+    position: int | None
+    """With `operator`, `worker` and `attempt`, it identifies the step that has failed."""
+    operator: str | None
+    worker: str | None
+    attempt: int | None
+    printed: str | None
+    retry_problem: str | None
+    lost: dict[str, int] | None
+    input_form: list[str] | None
+    step_context: dict[str, Any] | None
+    application: str | None
+    ignored: bool | None
+    arguments: str | None
+    id: str | None
+    """The id that the client chose for the run, such as its idempotency key."""
+    traceparent: str | None
+    code: str | None
+    earlier_codes: list[str] | None
+    build: str | None
+    sent_by: str | None
+    last_error: str | None
+    next_attempt: float | None
+    in_backoff: bool | None
+    sensitive: bool | None
+    sensitive_error: bool | None
+    durable: bool | None
+    queue_key: str | None
+    priority: int | None
+    schedule: str | None
+    flow: bool | None
+    parent: str | None
+    signals: list[dict[str, Any]] | None
+    cancel_pending: bool | None
+    compensated: bool | None
+    failed_compensations: list[str] | None
+    own_failure: bool | None
+    purpose: str | None
+    reason_parts: dict[str, Any] | None
 
 
 class RunPage(_Fields):
@@ -147,6 +227,12 @@ class ChildPage(_Fields):
     total: int
     counts: dict[str, int]
     next: int | None
+    run: str
+    timed_out: int | None
+    owed: int
+    unread: list[str] | None
+    unread_total: int | None
+    step: dict[str, Any] | None
 
 
 class QueueInfo(_Fields):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dida.console.tables import printable
 from dida.errors import NO_SUCH_RUN, DidaError
+from dida.protocols.wire.run_reports import read_report
 
 CANCEL_WAIT = 1.0
 """How many seconds a cancel command waits for the run to finish."""
@@ -25,8 +26,8 @@ def requested(run: str, problem: DidaError) -> str:
     """
     if problem.code == NO_SUCH_RUN:  # only ended runs are dropped
         return f"run {run} has ended"
-    status = problem.object
-    text = f"run {run}: cancellation requested, waiting for {status.get('waiting_for', 'its step to end')}"
-    if status.get("flow") and status.get("phase") != "compensating":
+    status = read_report(problem.object)
+    text = f"run {run}: cancellation requested, waiting for {status.waiting_for or 'its step to end'}"
+    if status.flow and status.phase != "compensating":
         text += "; a second cancel, 10 s or more after the first, stops the flow"
     return printable(text)

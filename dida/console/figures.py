@@ -9,6 +9,8 @@ from dida.console.reasons import exception_first
 from dida.console.style import FAINT, Page, cut
 from dida.console.tables import printable, table
 from dida.protocols.wire import calendar
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.reasons import ReasonParts
 
 Rows = Sequence[Mapping[str, Any]]
 
@@ -23,7 +25,8 @@ def failures_table(groups: Rows, page: Page) -> list[str]:
         place = f" in {group['function']}" if group["function"] else ""
         mark = f" ({group['expected']} expected)" if "expected" in group else ""
         description = printable(f"    {group['operator']}: {group['type']}{place}{mark}")
-        reason = exception_first(group["reason"], group.get("reason_parts"))
+        parts = group.get("reason_parts")
+        reason = exception_first(group["reason"], parts and structure(parts, ReasonParts))
         message = cut(printable(f"    {reason}"), page.width)
         lines += [row, description, page.paint(FAINT, message)]
         if usual := group.get("mostly_on"):

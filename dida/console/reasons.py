@@ -5,19 +5,16 @@ Replies keep their order of words, which programs may parse. The dashboard does 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from dida.protocols.wire import older_texts
 from dida.protocols.wire.reasons import ReasonParts
 
 
-def exception_first(reason: str, parts: Mapping[str, Any] | None = None) -> str:
+def exception_first(reason: str, parts: ReasonParts | None = None) -> str:
     """Return a reason with its exception first, as in `ConnectionError: mail server down (boom, on w1)`.
 
     `parts` is the field `reason_parts` of the reply. A reason that names no step or flow is returned unchanged.
     """
-    found = ReasonParts(parts["error_start"], parts["origin"]) if parts else older_texts.reason_parts(reason)
+    found = parts or older_texts.reason_parts(reason)
     if found is None or found.error_start >= len(reason):  # a listing may have cut the reason before its error
         return reason
     return f"{reason[found.error_start :]} ({found.origin})"

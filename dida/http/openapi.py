@@ -14,7 +14,7 @@ from dida import __version__
 from dida.base.versions import Version
 from dida.http.api import ROUTES
 from dida.http.exchange import BINARY, JSON, PROBLEM, Route
-from dida.http.responses import RESPONSES, Problem
+from dida.http.responses import DESCRIPTIONS, RESPONSES, Problem
 
 ERRORS = {
     400: "invalid request; see `detail`",
@@ -44,7 +44,10 @@ def _hook(kind: type) -> dict[str, Any]:
 @cache
 def _modelled(kind: Any) -> Any:
     """Return a type with each class of `dida.http.responses` in it replaced by a Struct, which msgspec can describe."""
+    kind = DESCRIPTIONS.get(kind, kind)
     origin = get_origin(kind)
+    if origin is tuple and get_args(kind)[-1] is ...:
+        return _modelled(list[get_args(kind)[0]])  # type: ignore[misc]
     if origin in (Union, UnionType):
         return reduce(or_, map(_modelled, get_args(kind)))
     if origin in (list, dict):

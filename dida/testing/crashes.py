@@ -62,7 +62,7 @@ def every_crash(
                 if run.status()["state"] == GOING_ON:
                     run.signal(name, given)
             system.durable.wait(run.id)
-            if (status := run.status())["phase"] == "parked":
+            if (status := run.status()).phase == "parked":
                 raise NotDeterministic(status["reason"])
             end, steps = run.outcome() if may_fail else run.result(), system.durable.ledger.job(run.id).steps
             meta = system.storage.new_run()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dida.client.results import RunInfo
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.results import GetResults
@@ -28,7 +29,7 @@ class UnseenFailures:
             case Result():
                 self._seen_runs.add(reply.object["run"])
             case ListRuns() if not isinstance(request, DeleteRuns):
-                self._seen_runs.update(run["run"] for run in reply.object["runs"] if run["phase"] == FAILED)
+                self._seen_runs.update(run.run for run in map(RunInfo, reply.object["runs"]) if run.phase == FAILED)
             case GetResults():
                 self._seen_result_keys.update(reply.object["results"])
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from inspect import unwrap
 from pathlib import Path, PurePath
 from typing import Any
@@ -13,6 +13,7 @@ from dida.base.arguments import arguments_in, shortened
 from dida.base.masking import MASK, looks_secret, masked
 from dida.blobs.references import value_reference
 from dida.client.outcomes import RunFailed
+from dida.client.results import RunStatus
 from dida.functions.warnings import log_warning
 from dida.machine.project.locate import project_near
 from dida.protocols.wire.runs import MAP_TAG
@@ -27,17 +28,17 @@ def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> No
     The arguments are left out if they are sensitive, or if the input is in the blob store. `advice` is given if the
     item failed in an earlier start of the map.
     """
-    fields = problem.outcome.members
+    status = RunStatus(problem.outcome.members)
     parts = [f"item {number} of {map_name}"]
-    if not fields.get("sensitive") and (arguments := _arguments(fields)):
+    if not status.sensitive and (arguments := _arguments(status)):
         parts.append(map_name.rpartition(".")[0] + arguments)
     if advice:
         parts.append(f"failed in an earlier start ({advice})")
     problem.args = (f"{', '.join(parts)}: {problem}",)
 
 
-def _arguments(fields: Mapping[str, Any]) -> str:
-    input, form = fields.get("input", ""), fields.get("input_form", [""])[0]
+def _arguments(status: RunStatus) -> str:
+    input, form = status.input or "", (status.input_form or [""])[0]
     if value_reference(input):
         return ""
     if looks_secret(form.partition(":")[2]):  # the only parameter, whose name the call does not show

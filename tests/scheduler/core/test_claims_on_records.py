@@ -73,7 +73,7 @@ def test_a_step_without_a_worker_passes_its_claim_on(leader):
 def test_a_claim_expires_at_the_leader_and_its_worker_is_told_when(leader):
     first = leader.conflict(leader.submit("a"))
     second = leader.conflict(leader.submit("b"))
-    assert leader.machine.term.views.of(second).durable.claim_holder == first.id
+    assert leader.machine.term.views.of(second).durable.turn_holder == first.id
     seconds = leader.reply(leader.request_of(first)).durable_step.claim_seconds
     leader.tick(seconds / 2)
     assert second.phase == "waiting"
