@@ -21,8 +21,9 @@ from dida.scheduler.executions.archived import MAX_CAUSES, failure_group
 from dida.scheduler.executions.causes import Cause, whole_cause
 from dida.scheduler.executions.execution_record import cut
 from dida.scheduler.executions.failing_workers import MAX_EXAMINED_RUNS, FailedStep
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.run_index import matches
-from dida.scheduler.executions.run_view import MAX_REASON, RunFailure
+from dida.scheduler.executions.run_view import MAX_REASON
 
 Scan = Generator[None, None, dict[str, Any]]
 
@@ -34,7 +35,7 @@ def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]]
     request's cause is ambiguous.
     """
     failed_steps: dict[str, FailedStep] = {}
-    found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}
+    found: dict[Cause, list[tuple[int, str, Failure]]] = {}
     expected: Counter[Cause] = Counter()
     for kept in ended.all():
         yield

@@ -23,7 +23,7 @@ def may_linger(step: ExecutionRecord) -> bool:
 
     A worker reports a failed attempt at such a step only once the code has stopped.
     """
-    is_reported = bool(step.failed_attempt) or step.postponement is not None
+    is_reported = bool(step.failure.attempt) or step.postponement is not None
     return step.durable_step is not None and step.durable_step.exclusive and not is_reported
 
 

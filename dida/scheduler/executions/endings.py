@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from dida.base.failure_kinds import FailureKind
 from dida.base.timestamps import Timestamp, merge_into
+from dida.protocols.wire.chains import Failed
 from dida.protocols.wire.messages import FIRST, Epoch
-from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, steps
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON
 from dida.scheduler.executions import epochs
 from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 
 
 def on_ended(
@@ -41,52 +42,44 @@ def on_ended(
     return executions.count(executions.end(run, DONE, now, ago))
 
 
-def on_failed(
-    executions: Executions,
-    id: str,
-    reason: str,
-    now: float,
-    position: int | None = None,
-    chain: Collection[Assignment] = (),
-    after: Mapping[str, int] | None = None,
-    round: int = 0,
-    attempt: int = 0,
-    ago: float = 0.0,
-    lost: Mapping[str, int] | None = None,
-    epoch: Epoch | None = None,
-    final: bool = True,
-    kind: str = "",
-    expected: bool = False,
-    parts: ReasonParts | None = None,
-    traceback: str = "",
-) -> ExecutionRecord | None:
-    """Fail a run and return it.
+def on_failure_report(executions: Executions, report: Failed, epoch: Epoch, now: float) -> ExecutionRecord | None:
+    """Fail a run as a worker has reported, and return it. `epoch` identifies the execution that reports.
 
-    Return None if the run has already ended, or continues in another attempt or execution. `epoch` identifies the
-    execution that reports the failure. If `final` is False, `amend` may still correct the failure, and `finalize` later
-    adds the run to the metrics.
+    Return None if the run has already ended, or continues in another attempt or execution.
     """
-    run = executions[id]
-    if run.state != GOING_ON or (epoch is not None and epoch < run.epoch):
+    run, position = executions[report.run], report.position
+    if run.state != GOING_ON or epoch < run.epoch:
         return None
-    if attempt and position is not None and position < len(run.chain):
-        newer = position in run.confirmed or attempt < run.chain[position].attempt
-        if round < run.round or (round == run.round and newer):
+    if report.attempt and position < len(run.chain):
+        newer = position in run.confirmed or report.attempt < run.chain[position].attempt
+        if report.round < run.round or (report.round == run.round and newer):
             return None
-    if lost and executions.losses.excuse(run, lost):
-        epochs.start_new_epoch(executions, run, epoch or FIRST)
+    if report.lost and executions.losses.excuse(run, report.lost):
+        epochs.start_new_epoch(executions, run, epoch)
         run.current_since, run.redispatch_reason = now, "it depended on lost updates"
         return None
 
-    run.steps = steps(chain, run.why, run.printed) if chain else run.executed
-    run.reason, run.failure_kind, run.expected = reason, kind, expected
-    run.reason_parts = parts
-    run.traceback = traceback
-    run.failed_at = position
-    run.lost_updates = {s: n for s, n in (lost or {}).items() if s in run.since}
-    if after is not None:
-        run.after = dict(after)
-    executions.end(run, FAILED, now, ago)
+    run.steps = steps(report.chain, run.why, run.printed) if report.chain else run.executed
+    run.failure, run.failed_at = Failure.reported(report), position
+    run.lost_updates = {s: n for s, n in report.lost.items() if s in run.since}
+    run.after = dict(report.after)
+    return executions.count(executions.end(run, FAILED, now, report.ago))
+
+
+def on_failed(
+    executions: Executions, id: str, failure: Failure, now: float, position: int | None = None, final: bool = True
+) -> ExecutionRecord | None:
+    """Fail a run by the scheduler's own decision, and return it. Return None if it has already ended.
+
+    If `final` is False, `amend` may still correct the failure, and `finalize` later adds the run to the metrics.
+    """
+    run = executions[id]
+    if run.state != GOING_ON:
+        return None
+
+    run.steps, run.lost_updates = run.executed, {}
+    run.failure, run.failed_at = failure, position
+    executions.end(run, FAILED, now, 0.0)
     if final:
         return executions.count(run)
     executions.provisional.add(run)
@@ -113,9 +106,9 @@ def amend(
     of these steps is the furthest that the run got.
     """
     if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
-        run.reason_parts = None
+        run.failure = replace(run.failure, reason_parts=None)
     if reason != run.reason:
-        run.reason, run.failure_kind, run.expected = reason, "", False
+        run.failure = replace(run.failure, reason=reason, kind="", expected=False)
     if outputs:
         chain = list(run.chain)
         for position, (output, shape) in outputs.items():
@@ -154,15 +147,7 @@ def expire(executions: Executions, now: float, final: bool = True) -> list[Execu
         if run.unassigned and run.durable_step:
             why = f"no worker that has {step.operator} came within the run's {limit:g} s"
         kind = FailureKind.NO_WORKER if run.unassigned else FailureKind.TIMEOUT
-        ended = on_failed(
-            executions,
-            run.id,
-            why,
-            run.ends,
-            step.position,
-            final=final or bool(run.durable_step),
-            kind=kind,
-            parts=None if run.unassigned else parts,
-        )
+        failure = Failure(why, kind=kind, reason_parts=None if run.unassigned else parts)
+        ended = on_failed(executions, run.id, failure, run.ends, step.position, final or bool(run.durable_step))
         late += [ended] if ended else []
     return late

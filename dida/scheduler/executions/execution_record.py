@@ -27,6 +27,7 @@ from dida.protocols.wire.reasons import ReasonParts, step_parts
 from dida.protocols.wire.records import Assignment, KnownValue, Step, steps
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
+from dida.scheduler.executions.failure import NO_FAILURE, Failure
 from dida.scheduler.executions.reservations import UNRESERVED
 
 FOREVER = float("inf")
@@ -78,7 +79,8 @@ class ExecutionRecord(Struct, eq=False, weakref=True):
     """
     state: str = GOING_ON
     ms: float = 0.0
-    reason: str = ""
+    failure: Failure = NO_FAILURE
+    """Why the run has failed. Its step's worker and printed text are in `chain` and `printed`."""
     failed_at: int | None = None
     round: int = 0
     """The number of times that the run has gone back to an earlier step because updates were lost."""
@@ -170,13 +172,6 @@ class ExecutionRecord(Struct, eq=False, weakref=True):
     """For each step, the reason why its worker was chosen."""
     printed: dict[int, str] = {}
     """For each step, what its operator has printed."""
-    reason_parts: ReasonParts | None = None
-    failure_kind: str = ""
-    """The `FailureKind` by which similar failures are grouped, or empty if it must be derived from the reason."""
-    expected: bool = False
-    """True if it has failed with an expected error."""
-    traceback: str = ""
-    """The traceback of the failure."""
     active_worker: str = ""
     """The worker whose load includes the current step, according to the scheduling policy."""
     steps: list[Step] = []
@@ -209,8 +204,6 @@ class ExecutionRecord(Struct, eq=False, weakref=True):
     """The worker image version that the run prefers, if a workflow has called the run."""
     stopped: bool = False
     """True if a step has stopped the run early, so that the remaining steps are skipped."""
-    error: tuple[str, str] | None = None
-    """The class name and the message of the exception that made the run fail."""
     untouched: bool = False
     """True if the run's failed step is known to have changed no storage record."""
     flow_commands: dict[str, Any] | None = None
@@ -237,8 +230,6 @@ class ExecutionRecord(Struct, eq=False, weakref=True):
     cancelled: bool = False
     unresumable: bool = False
     """True if the step failed because it could not resume from the recorded results of its earlier storage calls."""
-    failed_attempt: int = 0
-    """The number of the attempt that ended the run without success, or 0 if that is unknown."""
     _first_open: int = 0
     """All steps before this position are confirmed."""
 
@@ -248,9 +239,15 @@ class ExecutionRecord(Struct, eq=False, weakref=True):
         return self.durable_step.run if self.durable_step else self.id
 
     @property
+    def reason(self) -> str:
+        """Why the run has failed, or an empty string."""
+        return self.failure.reason
+
+    @property
     def bytes(self) -> int:
         """The approximate memory that the run's outcome takes, in bytes."""
-        size = len(self.input) + len(self.reason) + len(self.client_id) + len(self.application) + len(self.traceback)
+        size = len(self.input) + len(self.client_id) + len(self.application)
+        size += len(self.failure.reason) + len(self.failure.traceback)
         for step in self.steps:
             size += len(step.output) + len(step.shape) + len(step.why) + 300 + 300 * len(step.records)
         for text in self.printed.values():

@@ -134,7 +134,7 @@ class Executions(RunIndex):
             self.done += run.state == DONE
             self.failed += run.state == FAILED
             outcome = "cancelled" if run.cancelled and run.state == FAILED else run.state
-            self.outcomes.add("expected" if run.expected else outcome, run.chain[0].operator, is_outermost=True)
+            self.outcomes.add("expected" if run.failure.expected else outcome, run.chain[0].operator, is_outermost=True)
             self.durations[outcome].add(run.ms / 1000)
         return run
 

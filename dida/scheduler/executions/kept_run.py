@@ -14,6 +14,7 @@ from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, KnownValue, Step
 from dida.protocols.wire.runs import GOING_ON, CallInfo, final_phase
 from dida.scheduler.executions.execution_record import FOREVER, Carried, ExecutionRecord
+from dida.scheduler.executions.failure import Failure
 
 
 class KeptRun(Struct, frozen=True, omit_defaults=True):
@@ -100,15 +101,15 @@ def kept(run: ExecutionRecord, now: float = 0.0) -> KeptRun:
         state=run.state,
         ms=run.ms,
         reason=run.reason,
-        reason_parts=run.reason_parts,
+        reason_parts=run.failure.reason_parts,
         failed_at=run.failed_at,
         printed=run.printed.get(run.failed_at, "") if run.failed_at is not None else "",
-        traceback=run.traceback,
-        failure_kind=run.failure_kind,
-        expected=run.expected,
+        traceback=run.failure.traceback,
+        failure_kind=run.failure.kind,
+        expected=run.failure.expected,
         untouched=run.untouched,
-        error=run.error,
-        failed_attempt=run.failed_attempt,
+        error=run.failure.error,
+        failed_attempt=run.failure.attempt,
         round=run.round,
         after=run.after,
         gone=run.lost_updates,
@@ -142,15 +143,17 @@ def restored(kept: KeptRun, now: float) -> ExecutionRecord:
         lost_updates=kept.gone,
         state=kept.state,
         ms=kept.ms,
-        reason=kept.reason,
-        reason_parts=kept.reason_parts,
+        failure=Failure(
+            kept.reason,
+            traceback=kept.traceback,
+            error=kept.error,
+            attempt=kept.failed_attempt,
+            kind=kept.failure_kind,
+            expected=kept.expected,
+            reason_parts=kept.reason_parts,
+        ),
         failed_at=kept.failed_at,
-        traceback=kept.traceback,
-        failure_kind=kept.failure_kind,
-        expected=kept.expected,
         untouched=kept.untouched,
-        error=kept.error,
-        failed_attempt=kept.failed_attempt,
         round=kept.round,
         client_id=kept.client_id,
         application=kept.application,

@@ -11,6 +11,7 @@ from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.executions import endings, epochs, placement
 from dida.scheduler.executions.execution_record import ExecutionRecord
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.fleet import Places
 
 MAX_SUSPECTED_STEPS = 10
@@ -89,9 +90,8 @@ def on_lost(
     run.queued = None
     if blamed >= MAX_SUSPECTED_CRASHES or lost >= MAX_LOSSES:
         why, parts = run.reason_at(step, f"was lost: {lost} workers died, or broke their connection, while they had it")
-        return endings.on_failed(
-            executions, run.id, why, now, step.position, round=run.round, kind=FailureKind.LOST_WORKER, parts=parts
-        )
+        failure = Failure(why, kind=FailureKind.LOST_WORKER, reason_parts=parts)
+        return endings.on_failed(executions, run.id, failure, now, step.position)
     if has_begun:
         number = max(step.attempt, run.retry_at(step.position)[0])
         attempt = FailedAttempt(round(wall, 3), step.worker, LOST_WORKER, number, step.position)

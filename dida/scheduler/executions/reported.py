@@ -125,28 +125,11 @@ def on_outcome(executions: Executions, it: Ended | Failed, epoch: Epoch, now: fl
         record.stopped, record.flow_commands, record.ended_in, record.result = it.stop, it.turned, it.epoch, it.result
         return endings.on_ended(executions, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(executions, it.run, it.position, it.printed)
-    run = endings.on_failed(
-        executions,
-        it.run,
-        it.reason,
-        now,
-        it.position,
-        it.chain,
-        it.after,
-        it.round,
-        it.attempt,
-        it.ago,
-        it.lost,
-        epoch,
-        kind=it.kind,
-        expected=it.expected,
-        parts=it.reason_parts,
-        traceback=it.traceback,
-    )
+    run = endings.on_failure_report(executions, it, epoch, now)
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0
-        run.failed_attempt, run.unresumable, run.awaited = it.attempt, it.unresumable, it.awaited
-        run.error, run.untouched = it.error, epoch == FIRST and it.settled and it.mark.updates == before
+        run.unresumable, run.awaited = it.unresumable, it.awaited
+        run.untouched = epoch == FIRST and it.settled and it.mark.updates == before
         if it.postponement is not None:
             run.postponement = it.postponement
             run.next_attempt_at = now - it.ago + it.postponement.seconds

@@ -3,6 +3,7 @@ import pytest
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.executions import adoption, endings, placement
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.scheduling import LeastActive
 
 
@@ -30,7 +31,7 @@ def ended(executions, fails=False):
     run = placement.start_run(executions, "x" * 100_000, ["Op"], {}, {"w1": ("h", 1)}, 0.0)
     run.start = float(executions.started)
     if fails:
-        endings.on_failed(executions, run.id, "raised", 0.0)
+        endings.on_failed(executions, run.id, Failure("raised"), 0.0)
     else:
         endings.on_ended(executions, run.id, run.chain, {}, 0.0)
     return run.id

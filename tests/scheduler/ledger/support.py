@@ -17,6 +17,7 @@ from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import CallInfo, ListRuns, Run
 from dida.scheduler.executions.catalog import Catalog
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.run_index import RunIndex
 from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.ledger.leading import leadership
@@ -25,7 +26,7 @@ from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.store.effects import Changed, Launch, LedgerEnvironment
-from dida.scheduler.ledger.store.rows import Failure, Queue, Schedule
+from dida.scheduler.ledger.store.rows import Queue, Schedule
 from dida.scheduler.ledger.store.table import LEADER
 from tools.harness.ledgers import StoredLedger, store
 from tools.harness.specs import add_labels, add_pool, list_code, offer

@@ -12,8 +12,8 @@ import dida
 from dida.errors import BadRequest
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.ledger.life import batch_inputs
-from dida.scheduler.ledger.store.rows import Failure
 from tools.harness.ledgers import StoredLedger
 
 OPTIONS = {"unique": "u", "debounce": 1.0, "max_wait": 5.0, "batch": 3}

@@ -8,10 +8,11 @@ import pytest
 from dida.errors import DidaError
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo, Cancel, ListRuns
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.run_index import RunIndex
 from dida.scheduler.ledger.leading import views
 from dida.scheduler.ledger.store import job_index
-from dida.scheduler.ledger.store.rows import ENDED, FAILED, RUNNING, Failure
+from dida.scheduler.ledger.store.rows import ENDED, FAILED, RUNNING
 from tests.support.job_indexes import check_indexes
 from tools.harness.ledgers import StoredLedger
 

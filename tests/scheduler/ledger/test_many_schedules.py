@@ -6,9 +6,10 @@ from dida.client.admin.declared import Declared
 from dida.errors import BadRequest, Forbidden, Unavailable, UserError
 from dida.machine.project.config import Project
 from dida.protocols.wire.durable import ChangeSchedule, ListSchedules, RunPastTimes, RunSchedule
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.ledger.declared import schedule_index, schedules
 from dida.scheduler.ledger.declared.schedule_index import Figures
-from dida.scheduler.ledger.store.rows import Failure, Schedule
+from dida.scheduler.ledger.store.rows import Schedule
 from dida.scheduler.server.metrics import ScheduleMetrics
 from tools.harness.ledgers import StoredLedger
 

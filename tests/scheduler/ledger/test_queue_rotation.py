@@ -10,12 +10,12 @@ from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.runs import CallInfo, Cancel
 from dida.scheduler.executions import endings
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.scheduling import LeastActive
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.leading.step_executions import StepExecutions
 from dida.scheduler.ledger.life import jobs
 from dida.scheduler.ledger.store.effects import Launch
-from dida.scheduler.ledger.store.rows import Failure
 from tests.support.examples import examples
 from tools.harness.ledgers import StoredLedger
 from tools.harness.specs import add_labels, add_pool, list_code, offer
@@ -55,7 +55,7 @@ class Busy(StoredLedger):
         steps = [self.step_executions.launch(each, WORKERS) for each in launches]
         steps = [each for each in steps if not each.unassigned] + list(self.step_executions.resume(WORKERS))
         for step in [each for each in steps if each.reason]:
-            assert step.failure_kind == "no worker"
+            assert step.failure.kind == "no worker"
             steps.remove(step)
             self.jobs.on_failure(self.step_executions.job_of(step), Failure(step.reason), 1, 0)
         return [each.chain[0].operator for each in steps]

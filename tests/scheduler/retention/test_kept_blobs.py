@@ -7,6 +7,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.blobs import named_blobs, result_blobs
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.ledger.ended.retention import MAX_AGE
 from dida.scheduler.ledger.store.rows import (
     CANCELLED,
@@ -17,7 +18,6 @@ from dida.scheduler.ledger.store.rows import (
     QUEUED,
     RUNNING,
     WAITING,
-    Failure,
     Job,
 )
 from tools.harness.leaders import LeadingScheduler

@@ -6,10 +6,11 @@ from dida.protocols.wire.durable import Revoke
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import Cancel
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.ledger.ended import recent_ids, results, retention
 from dida.scheduler.ledger.ended.receipts import receipt_id
 from dida.scheduler.ledger.life import tasks
-from dida.scheduler.ledger.store.rows import Failure, Key
+from dida.scheduler.ledger.store.rows import Key
 from tools.harness.ledgers import StoredLedger
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400

@@ -29,6 +29,7 @@ from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.scheduler.executions import endings, placement
 from dida.scheduler.executions.execution_record import FOREVER, ExecutionRecord
 from dida.scheduler.executions.executions import Executions
+from dida.scheduler.executions.failure import Failure
 from dida.scheduler.executions.fleet import Places
 from dida.scheduler.executions.reservations import users_labels
 from dida.scheduler.executions.retry_places import MAX_WAIT_SECONDS
@@ -36,7 +37,7 @@ from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.steps.step_times import StepTimes
 from dida.scheduler.ledger.store.effects import Acknowledge, Launch
-from dida.scheduler.ledger.store.rows import DONE, ENDED, RUNNING, Failure, Job, Postponed
+from dida.scheduler.ledger.store.rows import DONE, ENDED, RUNNING, Job, Postponed
 
 UNKNOWN_OPERATOR_SECONDS = 3.0
 """Seconds after which a flow's call fails if no worker has ever listed its operator."""
@@ -272,7 +273,7 @@ class StepExecutions:
         if run is None or (gently and not (run.unassigned and run.sealed)):
             return None
         run.cancelled = True
-        return endings.on_failed(self._executions, execution_id, "cancelled", self._ledger.environment.now())
+        return endings.on_failed(self._executions, execution_id, Failure("cancelled"), self._ledger.environment.now())
 
     def resume(self, reachable: Places, last_resorts: Mapping[Job, Places] | None = None) -> Iterator[ExecutionRecord]:
         """Assign workers to the executions that are waiting for one.
@@ -313,7 +314,7 @@ class StepExecutions:
                 labelled = f" with the label {label}" if (label := users_labels(run.label)) else ""
                 hint = executions.catalog.of(run.code).hint(name, workers)
                 why = f"no worker{labelled} has the operator {name}: {hint}"
-                endings.on_failed(executions, run.id, why, now, kind=FailureKind.NO_WORKER)
+                endings.on_failed(executions, run.id, Failure(why, kind=FailureKind.NO_WORKER), now)
                 yield run
         self._review_claims()
 
@@ -512,18 +513,8 @@ class StepExecutions:
         else:
             reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
             reason += JOURNAL_EXPIRES if outlasts_journal else ""
-            failure = Failure(
-                reason,
-                at.worker,
-                run.printed.get(0, ""),
-                run.traceback,
-                run.error,
-                run.failed_attempt,
-                run.failure_kind,
-                run.expected,
-                reason_parts=run.reason_parts,
-            )
-            if run.failed_attempt and not (run.expected or run.cancelled):
+            failure = replace(run.failure, reason=reason, worker=at.worker, printed=run.printed.get(0, ""))
+            if run.failure.attempt and not (failure.expected or run.cancelled):
                 self._executions.retry_places.on_failure(job.id, at.operator, at.worker, ledger.environment.now())
             self._executions.retry_places.forget(job.id)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if groups is None else len(updates))
@@ -533,7 +524,7 @@ class StepExecutions:
             self._ledger.jobs.on_wait(job, run.awaited)
             return
         failures = run.postponement.failures if run.postponement else 0
-        attempts = (run.failed_attempt, failures) if run.failed_attempt > 1 else (0, 0)
+        attempts = (run.failure.attempt, failures) if run.failure.attempt > 1 else (0, 0)
         seconds = run.current_step_ms(self._ledger.environment.now()) / 1000
         self._ledger.jobs.on_conflict(job, run.awaited, attempts, seconds)
 
@@ -547,7 +538,7 @@ class StepExecutions:
             self._executions.retry_places.on_failure(job.id, at.operator, at.worker, ledger.environment.now())
             self._executions.retry_places.on_retry(job.id, at.worker, at.host, asked.failures, expires)
         has_begun = asked.kind != WaitKind.IMPORT
-        attempt = run.failed_attempt + 1 if has_begun else run.failed_attempt
+        attempt = run.failure.attempt + 1 if has_begun else run.failure.attempt
         job.attempts = attempt, asked.failures
         ledger.depend(run.after)
         wait = Postponed(job.id, until, asked.error, asked.runners_lost, since, kind=asked.kind)

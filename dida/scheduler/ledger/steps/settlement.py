@@ -14,7 +14,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dida.protocols.wire.live import COMMITTED, IN_DOUBT, UNSETTLED
-from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Failure, Job
+from dida.scheduler.executions.failure import Failure
+from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Job
 
 MAX_RETRY_PAUSE_SECONDS = 5.0
 """The most seconds between two tries at settling a step."""
