@@ -21,6 +21,7 @@ from dida.blobs.references import pack
 from dida.blobs.store import prepare, store_at
 from dida.client.connections.driver import Driver
 from dida.client.requests.conversation import Conversation
+from dida.functions.link import AttemptContext
 from dida.protocols.wire.flows import SEMANTICS, Event, Turn
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import StepMeta
@@ -63,7 +64,7 @@ def test_an_async_step_decodes_and_hashes_off_its_loop(location, threads):
     render.__annotations__["page"] = Page
     store_at(location).save((input := pack(f'{{"text": "{"x" * 2**20}"}}', "it")).contents)
     threads.clear()
-    operator, link = operator_of(dida.operator(render).__dida__, 30), (1, 0, 0, "", 0, "", location, 2**19)
+    operator, link = operator_of(dida.operator(render).__dida__, 30), AttemptContext(blobs=location, room=2**19)
     start = Start(1, "render", StepMeta("r1", ""), str(input), "", 5, 30, link, "objects")
     attempt = Attempt(start, None, Printed(), Context())
     assert asyncio.run(run_in_this_task(attempt, operator)).outcome.startswith("dida-blob:bytes:")

@@ -16,7 +16,7 @@ from dida.celery.periodic import PeriodicSender
 from dida.celery.transport import Channel
 from dida.errors import UserError
 from dida.functions.context import Context
-from dida.functions.link import StepLink
+from dida.functions.link import AttemptContext, StepLink
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire import calendar
 from tests.celery.support.beat import sender_for
@@ -142,7 +142,7 @@ def test_a_task_is_sent_as_by_beat_with_one_id_for_each_time(monkeypatch):
 def test_a_backfill_expires_from_the_present(monkeypatch, is_backfill):
     sender, dues = sender_for(5, {"options": {"expires": 60}}), []
     monkeypatch.setattr(sender, "send", lambda input, key, due: dues.append(due))
-    link = StepLink(scheduled=86_400.0, is_backfill=is_backfill)
+    link = StepLink(AttemptContext(scheduled=86_400.0, is_backfill=is_backfill))
     sender.operator.function(Context("r1", 0, "", None, link), "shop:tick")
     assert (dues == [None]) == is_backfill
 

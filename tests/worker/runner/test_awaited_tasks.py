@@ -6,6 +6,7 @@ from contextvars import Context
 import pytest
 
 import dida
+from dida.functions.link import AttemptContext
 from dida.protocols.wire.records import StepMeta
 from dida.worker.runner import messages as m
 from dida.worker.runner.attempt import Attempt
@@ -31,7 +32,7 @@ class BusyLoop:
             await body()
             return "ok"
 
-        start = m.Start(1, "step", StepMeta("r1", ""), "", "", 5, 30, (1, 0, 0, "", 0, "", "", 0), "objects")
+        start = m.Start(1, "step", StepMeta("r1", ""), "", "", 5, 30, AttemptContext(), "objects")
         attempt = Attempt(start, None, Printed(), Context())
         operator = operator_of(dida.operator(step).__dida__, 30)
         self.loop.start(attempt, operator, lambda done: self.outcomes.update({attempt: done.outcome}))

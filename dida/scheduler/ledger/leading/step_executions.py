@@ -10,19 +10,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dida.base.conflicts import is_conflict
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError
 from dida.protocols.wire import previous_release
-from dida.protocols.wire.chains import DurableStep, Postponement
+from dida.protocols.wire.chains import DurableStep, Postponement, RunContext
 from dida.protocols.wire.failed_attempts import joined
 from dida.protocols.wire.flows import Turned
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.journal import outcome_of
 from dida.protocols.wire.live import FORMAT_9, NEW_RULES, needs_format_9
 from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
+from dida.protocols.wire.options import options_for_task
 from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import GOING_ON, CallInfo
@@ -98,6 +99,13 @@ class StepExecutions:
         backlog = ledger.jobs.backlogs[job.queue]
         is_paced = bool(backlog.own_rates(job))
         self._has_paced |= is_paced
+        context = RunContext(
+            scheduled=ledger.jobs.families.scheduled_at(job),
+            is_backfill=job.is_backfill,
+            caller=job.parent,
+            rules=job.rules,
+            options=options_for_task(job.option),
+        )
         run = ExecutionRecord(
             id=launch.execution_id,
             input=input,
@@ -131,10 +139,7 @@ class StepExecutions:
                 began=job.began,
                 limited=is_paced or bool(backlog.settings.rate),
                 updates=job.updates,
-                scheduled=ledger.jobs.families.scheduled_at(job),
-                is_backfill=job.is_backfill,
                 turn=ledger.turns.following(job) if holder else None,
-                caller=job.parent,
                 admitted=first_epoch if wait and not launch.inherited else None,
                 runners_lost=wait.runners_lost if wait else 0,
                 queue=job.queue,
@@ -145,9 +150,9 @@ class StepExecutions:
                 lender=lender.id if lender else "",
                 retry_id=job.retry_id,
                 local_retries=0 if backlog.settings.concurrency else MAX_LOCAL_RETRIES,
-                rules=job.rules,
                 time=int(ledger.environment.clock.latest()),
                 exclusive=job.rules >= NEW_RULES and self._counts_against_limit(job),
+                **asdict(context),
                 **previous_release.DURABLE_STEP,
             ),
         )
