@@ -131,8 +131,6 @@ class Worker:
             "pooled": [TASK],
             "threads": 2 * self._processes,
             "processes": self._processes,
-            **dict.fromkeys(("deployable", "apps", "blobs"), True),
-            "semantics": request["semantics"],
             "format": request["format"],
         }
 

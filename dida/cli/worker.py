@@ -88,8 +88,6 @@ def worker(
         "log-format": log_format,
     }
     settings = WorkerSettings(Path.cwd(), {name: value for name, value in flags.items() if value is not None})
-    if settings.warning:
-        warn(settings.warning)
     run(settings, locate([], None).urls, token, host, port, probe_port)
 
 

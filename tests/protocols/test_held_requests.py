@@ -15,8 +15,8 @@ from dida.protocols.wire.messages import Ok
 @pytest.mark.parametrize(
     ("status", "is_refused", "has_failed"),
     [
-        (Ok((), {"pid": 7, "release": "0.13.0"}), False, False),
-        (Ok((), {"pid": 7, "release": "0.12.0"}), True, False),
+        (Ok((), {"pid": 7, "release": "0.14.0"}), False, False),
+        (Ok((), {"pid": 7, "release": "0.13.0"}), True, False),
         (Unreachable("no connection"), False, True),
     ],
     ids=["accepted", "refused", "silent"],

@@ -6,10 +6,10 @@ from collections import defaultdict
 
 from tools.harness.nodes import ROOT, NodeProcess, free_port
 
-PREVIOUS_COMMIT = "5a4af63a"
-"""Release 0.13.0, from which a rolling upgrade works."""
-REFUSED_COMMIT = "66993f6f"
-"""Release 0.12.0, whose nodes are refused."""
+PREVIOUS_COMMIT = "985e4b0b"
+"""Release 0.14.0, from which a rolling upgrade works."""
+REFUSED_COMMIT = "5a4af63a"
+"""Release 0.13.0, whose nodes are refused."""
 
 
 def install_package(commit, folder):

@@ -1,4 +1,4 @@
-"""A real node of 0.12.0 is refused when it registers or joins, and one of 0.13.0 is not."""
+"""A real node of 0.13.0 is refused when it registers or joins, and one of 0.14.0 is not."""
 
 from contextlib import closing
 
@@ -22,7 +22,7 @@ def double(number: int) -> int:
 
 
 def refusal(node):
-    return f"{node} runs DIDA 0.12.0 and is refused, since a rolling upgrade needs 0.13.0 or later: {ADVICE}"
+    return f"{node} runs DIDA 0.13.0 and is refused, since a rolling upgrade needs 0.14.0 or later: {ADVICE}"
 
 
 @pytest.fixture(scope="module")

@@ -81,7 +81,3 @@ class Has(Struct, frozen=True):
     prepared: tuple[PreparedId, ...] = ()
     complete: bool = False
     """True if the replying node knows that all members have entered the view. Sent only with `majority` membership."""
-    transactions: bool = False
-    """Written only for release 0.13.0 (`previous_release`)."""
-    follows_list: bool = False
-    """Written only for release 0.13.0 (`previous_release`)."""

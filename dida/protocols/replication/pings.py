@@ -3,7 +3,7 @@
 Members send each other heartbeats. A reply renews the sender's *lease*, without which it answers no client:
 
     s1 -> s2  heartbeat {"have":{"1:a":1},"oldest":1,"at":137.4,"view":"1@1:a","sender":"1:a"}
-    s2 -> s1  ok {"have":{"1:a":1},"transactions":true}
+    s2 -> s1  ok {"have":{"1:a":1}}
 
 s3 has stopped answering. Before s1 removes it, s1 asks whether s2 has heard from it:
 
@@ -98,8 +98,6 @@ class Alive(Struct, frozen=True):
     """The duration of the replying node's slowest recent disk sync, in seconds."""
     slow: bool = False
     """True if the replying node's disk is so slow that the node should be left out of the view."""
-    transactions: bool = False
-    """Written only for release 0.13.0 (`previous_release`)."""
 
 
 class LinkNews(Struct, frozen=True):

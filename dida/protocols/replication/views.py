@@ -5,7 +5,7 @@ what it has logged and prepared. Then `install` begins the new view from one agr
 
     s1 -> s2  flush {"number":2,"members":[{"component":"1:a","replica":1,"id":"s1","url":"localhost:5001"},
               {"component":"2:b","replica":2,"id":"s2","url":"localhost:5002"}],"view":"1@1:a","sender":"1:a"}
-    s2 -> s1  ok {"have":{"1:a":1},"component":"2:b","prepared":[["3:c",4,1]],"transactions":true}
+    s2 -> s1  ok {"have":{"1:a":1},"component":"2:b","prepared":[["3:c",4,1]]}
     s1 -> s2  install {"installs":{"number":2,"leader":"1:a","members":[
               {"component":"1:a","replica":1,"id":"s1","url":"localhost:5001"},
               {"component":"2:b","replica":2,"id":"s2","url":"localhost:5002"}],"previous":"1@1:a","before":[],
@@ -334,10 +334,6 @@ class Join(PeerMessage, frozen=True):
     """The duration of the sender's disk syncs in seconds, if it considers them too slow for a member.
     Otherwise None.
     """
-    transactions: bool = False
-    """Written only for release 0.13.0 (`previous_release`)."""
-    follows_list: bool = False
-    """Written only for release 0.13.0 (`previous_release`)."""
     last_view: Rank | None = None
     """The rank of the view whose state the sender has recovered from its disk, or has kept when it left that view.
 

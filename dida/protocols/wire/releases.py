@@ -11,7 +11,7 @@ from typing import ClassVar
 from dida.errors import DidaError
 from dida.protocols.wire.messages import Ok, Reply, SchedulerAt
 
-OLDEST_RELEASE = "0.13.0"
+OLDEST_RELEASE = "0.14.0"
 """The oldest release whose nodes may register or join."""
 UNNAMED_RELEASE = "0.3.0 or earlier"
 """The releases whose status has a `pid`, but no `release`."""

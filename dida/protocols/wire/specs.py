@@ -124,7 +124,6 @@ def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] 
     tables: dict[str, Any] = {}
     for table, field in _FLAGS.items():
         tables[table] = tuple(name for name, spec in specs.items() if getattr(spec, field))
-    tables["flows"] = tuple(name for name in tables["flows"] if name in operators)  # older leaders send turns by it
     tables["sensitive"] = tuple(dict.fromkeys([*patterns, *tables["sensitive"]]))
     for table, field in _VALUES.items():
         tables[table] = {name: getattr(spec, field) for name, spec in specs.items() if getattr(spec, field)}

@@ -8,7 +8,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from dida.errors import SUPERSEDED, DidaError, Unavailable
-from dida.protocols.wire import previous_release
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.messages import FIRST, Epoch
 from dida.protocols.wire.records import Assignment, Meta, versions_after
@@ -360,5 +359,4 @@ def current_request(
         failures=failures,
         blobs=executions.catalog.blobs,
         tags=dict(run.tags),
-        **previous_release.EXECUTE,
     )

@@ -85,22 +85,10 @@ class LateInspections:
         return self._election.state.ledger is ledger and version in ledger.deployments.bundles
 
     def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
-        """Merge the task definitions that a worker has found into the code version's stored manifest.
-
-        A definition counts as complete only if the worker has the label and the compute engine that the task needs.
-        Workers of release 0.8 make this check necessary, because they do not say which tasks they have skipped.
-        """
+        """Merge the task definitions that a worker has found into the code version's stored manifest."""
         stored = ledger.deployments.bundles[version].manifest
-        labels, engines = (
-            ("", *self._catalog.offers.labels.get(worker, ())),
-            ("", *self._catalog.offers.engines.get(worker, ())),
-        )
-        specs = {
-            name: replace(
-                spec, problem="", is_complete=spec.is_complete and spec.label in labels and spec.engine in engines
-            )
-            for name, spec in found.specs.items()
-        }
+        labels = ("", *self._catalog.offers.labels.get(worker, ()))
+        specs = {name: replace(spec, problem="") for name, spec in found.specs.items()}
         unimported = tuple(label for label in stored.unimported if label not in labels)
         found = replace(found, unimported=unimported).with_specs(specs)
         ledger.deployments.amend(version, combined([stored, found]))

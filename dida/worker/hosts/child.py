@@ -112,7 +112,7 @@ class ChildProcess(ProcessProtocol):
         if 0 in self._pipes:
             self._pipes[0].loseConnection()
         self._writer = Writer(self._pipes[m.FROM_WORKER])
-        launch = msgspec.to_builtins(msgspec.structs.replace(self.launch, takes_stalls=True))
+        launch = msgspec.to_builtins(self.launch)
         self._writer.write(json.dumps(launch).encode() + b"\n")  # paths need not be UTF-8
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:

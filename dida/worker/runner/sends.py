@@ -66,7 +66,6 @@ class Sends:
 
         def describe(runs: Iterable[str], timeout: float | None) -> None:
             names = tuple(map(str, islice(runs, MAX_AWAITED)))
-            self._tell(report(True))  # a worker of 0.7.0 counts beginnings and ends
             self._tell(report(False, runs=names, timeout=None if timeout is None else float(timeout)))
 
         self._tell(report(False))

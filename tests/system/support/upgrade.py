@@ -15,7 +15,7 @@ from tools.harness.nodes import ROOT, until
 from tools.scenarios.bank import check_out
 
 Release = namedtuple("Release", "commit version format")
-PREVIOUS = Release(PREVIOUS_COMMIT, "0.13.0", 7)
+PREVIOUS = Release(PREVIOUS_COMMIT, "0.14.0", 8)
 PROJECT = ROOT / "tests/support/upgrade"
 
 

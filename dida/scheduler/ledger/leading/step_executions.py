@@ -15,7 +15,6 @@ from msgspec.structs import asdict, replace
 from dida.base.conflicts import is_conflict
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError
-from dida.protocols.wire import previous_release
 from dida.protocols.wire.chains import DurableStep, Postponement, RunContext
 from dida.protocols.wire.failed_attempts import joined
 from dida.protocols.wire.flows import Turned
@@ -153,7 +152,6 @@ class StepExecutions:
                 time=int(ledger.environment.clock.latest()),
                 exclusive=job.rules >= NEW_RULES and self._counts_against_limit(job),
                 **asdict(context),
-                **previous_release.DURABLE_STEP,
             ),
         )
         self._executions.add_waiting(run)

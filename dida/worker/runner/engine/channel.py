@@ -81,11 +81,6 @@ class Task(Envelope, frozen=True, kw_only=True):
     """True if the process also runs other programs' tasks."""
     code: CodeVersion | None = None
     """The application or deployment to download. If set, it is used instead of `files`."""
-    step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": REPLY_MARGIN_SECONDS})
-    """An unused field that is kept for compatibility with protocol 1.
-
-    A process with that protocol needs the field to decode the task, and so to report the version mismatch.
-    """
 
 
 def versions() -> str:
