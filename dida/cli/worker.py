@@ -10,7 +10,6 @@ from pathlib import Path
 import click
 
 from dida.base.records import label_problem
-from dida.cli.output import warn
 from dida.errors import UserError
 
 COUNT = click.IntRange(1, 1000)

@@ -62,7 +62,7 @@ class ListeningPort(Factory, typing.Generic[C], ABC):
         self.connections: set[C] = set()
         self.deadlines = Deadlines(clock)
         """The deadlines of unanswered requests."""
-        self.commands: dict[type[Request], Callable[[Any], Answer]] = {}
+        self.commands: dict[type[Request], Callable[..., Answer]] = {}
         self.unsent: ReplyQueues[C] = ReplyQueues(max_line)
         """The replies for which the connections' transports have no room yet."""
         self.stopped: dict[C, None] = {}

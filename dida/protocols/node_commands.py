@@ -89,7 +89,8 @@ def _name_unknown_release(status: NodeStatus) -> None:
 class NodeCommands:
     """The base class of request handlers, with the verbs that every node has.
 
-    A node's subclass adds its `vocabulary` and `cmd_` methods.
+    A node's subclass adds its `vocabulary` and a method `cmd_VERB` for each verb. If the request is `of_connection`,
+    the method gets the connection too.
     """
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
@@ -104,10 +105,6 @@ class NodeCommands:
 
     A node without a service still names a release, or others would refuse it as one of the first.
     """
-
-    def peer_request(self, request: Any, connection: Any) -> Answer:
-        """Answer a request that needs its connection (`Request.of_connection`). Nodes with such verbs override this."""
-        raise AssertionError(f"{request} is not in the vocabulary of this node")
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
         """Return the reply to a line that can be executed without the general decoder, else None."""
