@@ -3,7 +3,7 @@
 from setuptools import find_packages, setup
 
 STOCK = {"dida.stock.operators": "operators", "dida.stock.pmscripts": "pmscripts"}
-"""Stock folders, which lie within the package in a wheel: `dida.services.stock` knows both places."""
+"""Stock folders, which lie within the package in a wheel: `dida.services.node_setup.stock` knows both places."""
 
 setup(
     # A dropin is found by its place: twisted/plugins has no __init__.py, and must not get one.

@@ -42,7 +42,7 @@ TURNS = 3
 
 SLOW = """
 import time
-from dida.protocols.lines import LineServer
+from dida.protocols.line_server import LineServer
 from dida.storage.server.node import StorageNode
 for kind, name in ((LineServer, "_serve_line"), (StorageNode, "fast_reply")):
     def slowly(self, line, usual=getattr(kind, name)):

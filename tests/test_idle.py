@@ -5,7 +5,7 @@ import re
 from twisted.internet.task import Clock
 
 from dida.machine.pcs.output_polling import OutputPolling
-from dida.protocols import exposition
+from dida.protocols.monitor import prometheus
 from dida.supervisor import backups as schedule
 
 TEN_SECONDS = [0.01] * 1000
@@ -13,8 +13,8 @@ TEN_SECONDS = [0.01] * 1000
 
 def test_lag_is_sampled_often_only_while_the_process_is_busy(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(exposition, "cpu_time", lambda: max(0, clock.seconds() - 10))
-    metrics = exposition.Exposition(clock, list)
+    monkeypatch.setattr(prometheus, "cpu_time", lambda: max(0, clock.seconds() - 10))
+    metrics = prometheus.Exposition(clock, list)
 
     def samples():
         return int(re.search(rb"reactor_turn_seconds_count (\d+)", metrics.text())[1])

@@ -62,7 +62,7 @@ def test_the_changelog_begins_with_this_version(installed: Path) -> None:
 
 def test_the_stock_folders_are_installed(installed: Path) -> None:
     """The stock operators and the scripts come along, and are found from any folder."""
-    code = "from dida.services.stock import stock_folder as f; print(f('operators'), f('pmscripts'))"
+    code = "from dida.services.node_setup.stock import stock_folder as f; print(f('operators'), f('pmscripts'))"
     folders = [Path(found) for found in run(installed / "bin" / "python", "-c", code, cwd=installed).split()]
     packages = next(installed.glob("lib/python*/site-packages"))
     assert folders == [packages / "dida/stock/operators", packages / "dida/stock/pmscripts"]

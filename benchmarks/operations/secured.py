@@ -20,7 +20,7 @@ from benchmarks.common.load import LoadFailed, seen_fields, timed
 from benchmarks.common.nodes import OPERATORS
 from benchmarks.common.report import Beside, Figure, Row
 from dida.client.sync import Client, connect
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.authority import create, issue
 from dida.protocols.security.client import Access
 from dida.protocols.security.identity import Identity

@@ -26,8 +26,8 @@ import dida
 from benchmarks.scheduler import stand_ins
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.base.placement import Groups
-from dida.protocols.lines import LineServerFactory
-from dida.protocols.links import LineClient, ReconnectingClient
+from dida.protocols.line_client import LineClient, ReconnectingClient
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.replication.views import Member
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.executions.executions import Executions

@@ -10,7 +10,7 @@ import dida.aio
 from benchmarks.common.bench import Bench
 from benchmarks.common.nodes import populate, storage
 from benchmarks.common.report import Beside, Figure, Row
-from dida.protocols.shortage import raise_descriptor_limit
+from dida.process.shortage import raise_descriptor_limit
 from tools.harness.memory import resident
 
 WATCHERS = 1000

@@ -9,6 +9,8 @@ import webencodings
 
 from dida.errors import UserError
 
+MAX_FILE_BYTES = 2**24
+"""Maximum size of a script, or of a file that a command names, in bytes."""
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 

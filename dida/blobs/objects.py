@@ -26,7 +26,7 @@ from functools import cache, partial
 from importlib.util import find_spec
 from math import inf
 from random import SystemRandom
-from time import monotonic, sleep, time  # noqa: TID251 - dida.protocols.clock is in a higher layer
+from time import monotonic, sleep, time  # noqa: TID251 - dida.process.clock is in a higher layer
 from typing import IO, TYPE_CHECKING, BinaryIO, TypeVar
 
 from dida.base.text import escape_controls

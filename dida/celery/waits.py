@@ -21,7 +21,7 @@ from celery.result import AsyncResult, ResultSet
 from dida.celery.backend import Backend
 from dida.celery.client import SCHEME
 from dida.functions.origin import DescribeWait, awaiting_run
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.chains import MAX_AWAITED
 
 Method = Callable[..., Any]

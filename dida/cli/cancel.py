@@ -71,7 +71,7 @@ def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None
     """
     from dida.console.cancellation import CANCEL_WAIT
     from dida.console.tables import counted
-    from dida.protocols.clock import monotonic, sleep
+    from dida.process.clock import monotonic, sleep
 
     calls = set(plan.skipped)
     ends = monotonic() + CANCEL_WAIT
@@ -138,7 +138,7 @@ def _progress(total: int) -> Iterator[Callable[[int], None]]:
 
 def _cancel_by_id(d: Client, runs: tuple[str, ...], form: str) -> None:
     from dida.console.cancellation import CANCEL_WAIT
-    from dida.protocols.clock import monotonic
+    from dida.process.clock import monotonic
 
     done: dict[str, bool] = {}
     unknown: list[DidaError] = []

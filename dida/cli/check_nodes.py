@@ -18,10 +18,10 @@ from dida.machine.pcs.messages import Start
 from dida.machine.project.config import Project
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.machine.project.last_start import default_data
-from dida.protocols import tls
+from dida.protocols.connections import tls
 from dida.protocols.wire.servers import MAX_SERVERS
 from dida.services.node import Contradiction, ContradictoryOptions
-from dida.services.security import TLS
+from dida.services.node_setup.security import TLS
 from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
 

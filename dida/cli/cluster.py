@@ -24,7 +24,7 @@ from dida.machine.cluster.standing import Action, no_cluster_error
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.machine.project.locate import project_root
 from dida.machine.project.state import running_pid
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.client import require_tls
 from dida.protocols.security.variables import drop_secret, secret_from
 from dida.protocols.wire.cluster import ROLES, WITH_NODES, Role

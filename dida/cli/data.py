@@ -44,7 +44,7 @@ def _not_serving(folder: Path) -> str:
 
     There is no warning if the folder has no `served` file.
     """
-    from dida.protocols.clock import monotonic, sleep
+    from dida.process.clock import monotonic, sleep
     from dida.storage.disk.folder import SERVED
 
     mark = folder / SERVED
@@ -82,7 +82,7 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     directory of a stopped scheduler.
     """
     from dida.machine.pcs.launch import data_folder
-    from dida.protocols.clock import time_of_day
+    from dida.process.clock import time_of_day
     from dida.storage.disk import archive
     from dida.storage.disk.folder import owner_id
     from dida.supervisor.backup import history_backup

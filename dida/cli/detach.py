@@ -20,7 +20,7 @@ import click
 from dida.base.file_modes import open_missing_streams, private
 from dida.errors import Unavailable
 from dida.machine.project.files import StateFolder
-from dida.protocols.clock import sleep
+from dida.process.clock import sleep
 
 IN_BACKGROUND = "_DIDA_IN_BACKGROUND"
 """The environment variable that tells the new process that it is the background one."""

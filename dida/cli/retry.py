@@ -257,7 +257,7 @@ def _retry_all(
     """Retry or redo runs, and go on after a refusal. Wait for all but the redone workflows that were open."""
     from dida.console.reasons import exception_first
     from dida.console.tables import counted
-    from dida.protocols.clock import monotonic
+    from dida.process.clock import monotonic
     from dida.protocols.wire.run_reports import read_report
 
     started: list[Run] = []

@@ -13,7 +13,7 @@ from dida.client.requests.batches import Awaiter
 from dida.client.sync import Run
 from dida.errors import TimedOut
 from dida.functions.origin import open_bulk
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.batches import MAX_RUNS
 from dida.protocols.wire.settings import Duration, as_seconds
 

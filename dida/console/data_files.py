@@ -9,11 +9,9 @@ from io import StringIO
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from dida.base.text import decode_text, lines_of
+from dida.base.text import MAX_FILE_BYTES, decode_text, lines_of
 from dida.errors import UserError, shown
 
-MAX_SIZE = 2**24
-"""Maximum size of a script, or of a file that a command names, in bytes."""
 RAW = "--raw"
 CSV_SEPARATORS = {"--csv": ",", "--csv=;": ";", "--csv=tab": "\t"}
 _CSV_QUOTING = re.compile(r'"(?:[^"]|"")*"\s*,.*|[^,]*,\s*"[^"\\]*(?:""[^"]*)+"')
@@ -116,7 +114,7 @@ def _other_separator(lines: list[tuple[int, str]], name: str) -> str:
 
 
 def _csv_rows(text: str, name: str, separator: str, first_line: int = 1) -> Iterator[Row]:
-    csv.field_size_limit(MAX_SIZE)
+    csv.field_size_limit(MAX_FILE_BYTES)
     lines = islice(StringIO(text, newline=""), first_line - 1, None)
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
     number = first_line

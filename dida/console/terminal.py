@@ -15,9 +15,9 @@ from twisted.conch.insults.insults import ServerProtocol, TerminalProtocol
 
 from dida.console.completion import complete
 from dida.console.editing import MAX_TYPED_CHARACTERS, EditedLine
-from dida.console.stdio import CLEAR_LINE, PROMPT, Console, ConsoleListener
 from dida.console.style import STRONG, Page, columns
 from dida.console.tables import WIDTH, in_columns
+from dida.protocols.stdio import CLEAR_LINE, PROMPT, Console, ConsoleListener
 
 BELL = "\x07"
 BRACKETED_PASTE_ON, BRACKETED_PASTE_OFF = "\x1b[?2004h", "\x1b[?2004l"

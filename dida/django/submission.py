@@ -27,7 +27,7 @@ from dida.django.registry import full_name, operator_name
 from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
 from dida.functions.origin import bulk_for_send, with_origin
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.options import RunOptions, to_fields
 from dida.protocols.wire.run_ids import computed, handle_for
 from dida.protocols.wire.runs import CallInfo, Run, fingerprint_of

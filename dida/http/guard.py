@@ -17,7 +17,7 @@ from twisted.web.server import Request
 from dida.base.permissions import EVERYTHING, NOTHING, Permission
 from dida.errors import FORBIDDEN
 from dida.http.exchange import BINARY, JSON, Response, problem_response
-from dida.protocols.gate import Caller, Gate, refusal_of
+from dida.protocols.access.authentication import Caller, Gate, refusal_of
 
 READING = ("GET", "HEAD", "OPTIONS")
 

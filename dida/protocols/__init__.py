@@ -1,7 +1,11 @@
-"""The line protocol: its servers, which dispatch messages to `cmd_` methods, its clients, and TLS.
+"""The protocols of DIDA's nodes and its console. Read `line_server` first.
 
-`wire` is pure, and has the grammar and every message. `security` has certificates, tokens and permissions, and `tls`
-applies them to connections. Read `lines` first.
-
-`replication` has the messages between storage nodes: gossip, two-phase commit, pings and views.
+line_server, line_client    the two ends of the line protocol
+node_commands               the verbs that every node has, each a `cmd_` method
+stdio                       the puppetmaster's console
+replication/                the messages between storage nodes: gossip, two-phase commit, pings and views
+wire/                       the grammar, and all other messages
+connections/, access/       sockets and TLS; who may use a port
+partitions/                 real and simulated broken links
+security/, monitor/         certificates and tokens; what observers see
 """

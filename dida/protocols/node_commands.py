@@ -13,8 +13,8 @@ from twisted.python.failure import Failure
 
 from dida.base.metrics import Metric
 from dida.errors import DidaError
-from dida.protocols.gate import Visit
-from dida.protocols.refusers import Refusers
+from dida.protocols.access.authentication import Visit
+from dida.protocols.access.refusers import Refusers
 from dida.protocols.wire import verb_help
 from dida.protocols.wire.messages import (
     NODE,

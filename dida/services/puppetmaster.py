@@ -21,14 +21,14 @@ from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root
 from dida.machine.pcs.launch import node_option
 from dida.machine.project.config import app_config
-from dida.services import security
-from dida.services.logs import NodeLog, observer, open_log
+from dida.services.daemon.logs import NodeLog, observer, open_log
+from dida.services.daemon.own_process import is_twist, shared_reactor
+from dida.services.daemon.pid_file import PidFile, take_over_pid_file
+from dida.services.daemon.signals import postpone_ending
 from dida.services.node import Options as CommonOptions
 from dida.services.node import number
-from dida.services.own_process import is_twist, shared_reactor
-from dida.services.pid_file import PidFile, take_over_pid_file
-from dida.services.ports import fail, fail_while_starting
-from dida.services.signals import postpone_ending
+from dida.services.node_setup import security
+from dida.services.node_setup.ports import fail, fail_while_starting
 from dida.worker.runner.code.loading import OperatorFolder
 
 

@@ -17,7 +17,7 @@ from dida.base.file_modes import GROUP_DIRECTORY
 from dida.blobs.files import LAST_STORE, check_same_store
 from dida.errors import DidaError, plain
 from dida.machine.project.files import StateFolder
-from dida.protocols import tls
+from dida.protocols.connections import tls
 from dida.protocols.wire.settings import parse_duration
 from dida.scheduler.executions.executions import Executions
 from dida.scheduler.executions.scheduling import POLICIES
@@ -25,9 +25,9 @@ from dida.scheduler.server.blobs import GRACE
 from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.overflow import DEFAULT_OVERFLOW_MIB
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
-from dida.services.ports import fail
-from dida.services.servers import following_roster, following_servers
-from dida.services.traces import tracing
+from dida.services.node_setup.ports import fail
+from dida.services.node_setup.servers import following_roster, following_servers
+from dida.services.node_setup.traces import tracing
 
 if TYPE_CHECKING:
     from dida.scheduler.archive.history import Archive

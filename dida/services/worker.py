@@ -23,8 +23,7 @@ from dida.protocols.wire.deployments import MAX_INSTALL_TIMEOUT
 from dida.protocols.wire.messages import DRAIN
 from dida.protocols.wire.reservation import parse_queues
 from dida.protocols.wire.stops import LONG_DRAIN
-from dida.services import engines
-from dida.services.memory import cores, half_of_memory
+from dida.services.daemon.own_process import is_twist
 from dida.services.node import (
     ContradictoryOptions,
     NodeOptions,
@@ -35,10 +34,11 @@ from dida.services.node import (
     milliseconds,
     number,
 )
-from dida.services.own_process import is_twist
-from dida.services.ports import fail
-from dida.services.servers import following_servers
-from dida.services.traces import node_provider
+from dida.services.node_setup import engines
+from dida.services.node_setup.memory import cores, half_of_memory
+from dida.services.node_setup.ports import fail
+from dida.services.node_setup.servers import following_servers
+from dida.services.node_setup.traces import node_provider
 from dida.worker.hosts.group import RunnerLimits
 from dida.worker.hosts.isolated import Bounds
 from dida.worker.runner.code.environments import INSTALL_TIMEOUT

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida.base import decoding
-from dida.protocols.clock import monotonic, time_of_day
+from dida.process.clock import monotonic, time_of_day
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.outbox import MAX_TEXT, Backlog, Command, CommandResult, Instructions, ReportOutbox
 from dida.scheduler.ledger.declared.identity import LOCAL_PREFIX, UNCLAIMED

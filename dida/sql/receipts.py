@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dida.functions.fences import is_below
 from dida.functions.sql_step import receipt_suffix
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.sql.errors import Failure
 from dida.sql.schema import RECEIPTS
 

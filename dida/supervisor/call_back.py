@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome, UserError, plain
-from dida.protocols.clock import monotonic, sleep
-from dida.protocols.slowdown import stretched
+from dida.process.clock import monotonic, sleep
+from dida.process.slowdown import stretched
 from dida.protocols.wire.servers import CHANGE_TIMEOUT
 from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter

@@ -11,7 +11,7 @@ from attrs import define
 from dida.client.connections.membership import Removed, refresh_authority, renew
 from dida.errors import DidaError, UserError
 from dida.machine.cluster.folder import MachineFolder
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security import expiry
 from dida.protocols.security.pinning import end_of
 from dida.supervisor.duties import Duty, describe

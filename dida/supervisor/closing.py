@@ -13,7 +13,7 @@ from dida.base.permissions import CANNOT_IDENTIFY
 from dida.errors import UserError
 from dida.machine.project.access import CANNOT_ENFORCE, access_rules, must_identify_accounts
 from dida.machine.project.config import Project
-from dida.protocols.socket_owners import can_identify_accounts
+from dida.protocols.access.socket_owners import can_identify_accounts
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.settings import own_blobs
 

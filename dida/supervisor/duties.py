@@ -14,7 +14,7 @@ from threading import Event, Lock, Thread
 from attrs import Factory, define
 
 from dida.errors import DidaError, plain
-from dida.protocols.clock import monotonic, time_of_day
+from dida.process.clock import monotonic, time_of_day
 from dida.supervisor.reporter import Reporter
 
 

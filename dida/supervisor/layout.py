@@ -207,7 +207,7 @@ def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int, t
 
 def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:
     """Issue a certificate for each (kind, id) of a single-machine system, and return the path of the last one."""
-    from dida.protocols.clock import utc
+    from dida.process.clock import utc
     from dida.protocols.security.authority import CA, certificate_and_key, create, issue
     from dida.protocols.security.identity import Identity
 

@@ -8,8 +8,8 @@ from subprocess import Popen
 from threading import Event, Thread
 from typing import Any
 
-from dida.protocols.clock import monotonic, sleep
-from dida.protocols.progress import ProgressDeadline, activity
+from dida.process.clock import monotonic, sleep
+from dida.process.progress_deadline import ProgressDeadline, activity
 from dida.protocols.wire.app import App
 from dida.supervisor.reporter import Reporter
 

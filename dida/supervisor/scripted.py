@@ -35,7 +35,7 @@ def check_after_nodes(script: Path, content: bytes, layout: Layout) -> None:
     """
     from dida.console.puppetmaster import checking
     from dida.console.puppetmaster.script import parse_script
-    from dida.services.stock import stock_folder
+    from dida.services.node_setup.stock import stock_folder
 
     if layout.reserved:
         raise UserError("a script's system has no reserved workers: remove the [workers.NAME] tables, or the script")

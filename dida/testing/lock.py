@@ -17,7 +17,7 @@ from threading import RLock, Thread, get_ident
 from traceback import walk_stack
 
 from dida.base.step_variables import StepVariable
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.testing.lendable_loop import LendableLoop
 from dida.worker.runner.stacks import current_frames
 

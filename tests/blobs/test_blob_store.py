@@ -15,7 +15,7 @@ from dida.blobs.references import MAX_INLINE, digests_in, expanded, pack, pack_b
 from dida.blobs.store import MissingBlob, chunks_of, prepare, store_at
 from dida.blobs.sweep import erase, sweep
 from dida.errors import Damaged, InvalidValue, StorageFull, Unavailable
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 
 GRACE = 100.0
 CONTENT = os.urandom(3 * 2**20 + 5)

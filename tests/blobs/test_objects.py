@@ -11,7 +11,7 @@ from dida.blobs.objects import Bucket
 from dida.blobs.store import FileStore, MissingBlob, chunks_of, prepare
 from dida.blobs.sweep import sweep
 from dida.errors import Damaged, Unavailable, UserError, plain
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from tests.support.buckets import FakeS3
 from tools.harness import seaweed
 from tools.harness.nodes import free_port

@@ -17,7 +17,7 @@ from dida.celery.transport import Channel
 from dida.errors import UserError
 from dida.functions.context import Context
 from dida.functions.link import AttemptContext, StepLink
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire import calendar
 from tests.celery.support.beat import sender_for
 from tests.celery.support.settings import application

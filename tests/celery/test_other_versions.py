@@ -14,7 +14,7 @@ from dida.celery.project import Project
 from dida.celery.settings import pool_defaults
 from dida.celery.worker import Worker, worker_of, workers
 from dida.cli.existing_project import avoids_forking
-from dida.services import memory
+from dida.services.node_setup import memory
 from dida.testing import local_client
 from tests.celery.support.settings import application
 

@@ -22,7 +22,7 @@ def test_only_an_open_project_gets_a_note(tmp_path, monkeypatch, config, can_ide
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DIDA_INSECURE_NETWORK", "")
     monkeypatch.setattr("dida.cli.check._imported", lambda *arguments, **options: Manifest())
-    monkeypatch.setattr("dida.protocols.socket_owners.can_identify_accounts", lambda: can_identify)
+    monkeypatch.setattr("dida.protocols.access.socket_owners.can_identify_accounts", lambda: can_identify)
     (tmp_path / "dida.toml").write_text(config)
     result = CliRunner().invoke(main, ["check"])
     said = " ".join(result.output.split())

@@ -292,6 +292,6 @@ def test_old_runs_are_shown_with_their_time(url: str, monkeypatch: pytest.Monkey
     time = f"{datetime.fromtimestamp(start, UTC):%Y-%m-%dT%H:%M}Z"
     assert "customer=dated" in shown("runs", "--tag", "customer=dated")
     assert time not in shown("runs", "--tag", "customer=dated") + shown("show", run)
-    monkeypatch.setattr("dida.protocols.clock.time_of_day", lambda: start + 86_400)
+    monkeypatch.setattr("dida.process.clock.time_of_day", lambda: start + 86_400)
     assert time in shown("runs", "--tag", "customer=dated", "--since", time)
     assert f"  submitted {time}\n" in shown("show", run)

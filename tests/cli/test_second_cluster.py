@@ -10,7 +10,7 @@ from dida.cli.output import CONSOLE
 from dida.errors import DidaError, Unreachable, UserError
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.wire.cluster import ClusterSettings, Ports
 from dida.protocols.wire.messages import Error, Ok
 from dida.supervisor import founding

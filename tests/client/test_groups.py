@@ -14,7 +14,7 @@ from dida.client.storage.storage_client import StorageClient
 from dida.client.system_client import Connections
 from dida.errors import NoSuchVersion, Unavailable
 from dida.http.idempotency import commit_once, new_session
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.replication.views import Member
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import Commit, Epoch, ListRecords, Ok, Read, Status, Write

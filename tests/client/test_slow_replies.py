@@ -90,7 +90,7 @@ def test_the_twisted_client_waits_while_a_reply_arrives(monkeypatch, pieces, tra
 def test_the_twisted_client_waits_while_a_gateways_response_arrives(monkeypatch, pieces, expected):
     network = MemoryNetwork(monkeypatch)
     network.ports[ADDRESS] = Factory.forProtocol(lambda: Trickle(network, pieces))
-    monkeypatch.setattr("dida.protocols.tls.endpoint", lambda *_, **options: Endpoint(network, ADDRESS))
+    monkeypatch.setattr("dida.protocols.connections.tls.endpoint", lambda *_, **options: Endpoint(network, ADDRESS))
     driver = Connections(network)
     assert outcome(network, Deferred.fromCoroutine(driver.post(ADDRESS, b"POST", TIMEOUT))) == expected
 

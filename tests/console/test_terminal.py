@@ -9,9 +9,9 @@ import pytest
 from dida.console.completion import USAGE
 from dida.console.editing import MAX_TYPED_CHARACTERS, EditedLine
 from dida.console.puppetmaster.commands import COMMANDS
-from dida.console.stdio import ConsoleListener
 from dida.console.style import Page, Style
 from dida.console.terminal import EditedConsole
+from dida.protocols.stdio import ConsoleListener
 from tests.support.desk import Wire
 from tests.support.screens import Screen
 

@@ -12,7 +12,7 @@ from dida.base.permissions import Permission
 from dida.client.effects import Ask
 from dida.functions.texts import bounded
 from dida.http.sensitive import filtered
-from dida.protocols.gate import Caller
+from dida.protocols.access.authentication import Caller
 from dida.protocols.wire.flows import Command, Turned
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.runs import Result

@@ -3,7 +3,7 @@
 import pytest
 
 import dida
-from dida.services import traces
+from dida.services.node_setup import traces
 
 sdk = pytest.importorskip("opentelemetry.sdk.trace")
 export = pytest.importorskip("opentelemetry.sdk.trace.export")

@@ -6,7 +6,7 @@ import dida
 from dida.base.permissions import EVERYTHING
 from dida.http.api import match
 from dida.http.exchange import Exchange, parsed
-from dida.protocols.gate import Caller
+from dida.protocols.access.authentication import Caller
 
 
 @dida.task(queue="mail")

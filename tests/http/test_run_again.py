@@ -4,7 +4,7 @@ import dida
 from dida.base.permissions import EVERYTHING
 from dida.http.api import match
 from dida.http.exchange import Exchange, parsed
-from dida.protocols.gate import Caller
+from dida.protocols.access.authentication import Caller
 from tests.functions.support import Patch
 from tests.functions.support import new as new
 

@@ -15,7 +15,7 @@ from dida.errors import Forbidden, Unavailable
 from dida.machine.cluster import standing
 from dida.machine.cluster.generations import Generations
 from dida.machine.cluster.standing import Action, Standing
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.wire.backups import Generation
 from dida.supervisor import facts
 from dida.supervisor.duties import Duties, Duty

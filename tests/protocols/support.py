@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 from tests.support.desk import Desk, Wire
 
 

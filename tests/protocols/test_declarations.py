@@ -8,7 +8,7 @@ from zope.interface.verify import verifyClass
 
 from dida.interfaces import IOperator, IStorage
 from dida.machine.pcs.node import PcsNode
-from dida.protocols.lines import LineServer
+from dida.protocols.line_server import LineServer
 from dida.protocols.monitor.recorder import Recorder
 from dida.scheduler.server.node import SchedulerNode
 from dida.storage.server.node import StorageNode

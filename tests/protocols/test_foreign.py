@@ -11,8 +11,9 @@ from twisted.internet.task import Clock
 from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublisher
 from zope.interface import implementer
 
-from dida.protocols import lines, refusals
-from dida.protocols.lines import LineServer, LineServerFactory
+from dida.protocols import line_server
+from dida.protocols.access import refusal_log
+from dida.protocols.line_server import LineServer, LineServerFactory
 from tests.support.desk import Desk, Wire
 
 HTTP = b"%b\r\nHost: localhost:5001\r\nContent-Type: text/plain\r\n\r\n"
@@ -124,7 +125,7 @@ def test_a_record_may_say_what_http_says(then: bytes) -> None:
     server = Server()
     server.hear(b"write /k HTTP/1.1\r\n")
     assert server.desk.seen == []
-    server.clock.advance(lines.HTTP_HEADER_WAIT_SECONDS)
+    server.clock.advance(line_server.HTTP_HEADER_WAIT_SECONDS)
     assert [type(request).__name__ for request in server.desk.seen] == ["Write"]
     server = Server()
     server.hear(b"write /k HTTP/1.1\r\n", then)
@@ -180,7 +181,7 @@ def said() -> Iterator[list[str]]:
 
 def test_the_log_tells_of_each_address_once_a_minute(said: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """One line for each address and minute, and for so many addresses: a page that tries all ports fills no log."""
-    monkeypatch.setattr(refusals, "MAX_LOGGED", 2)
+    monkeypatch.setattr(refusal_log, "MAX_LOGGED", 2)
     clock = Clock()
     factory = LineServerFactory(Desk(), clock)
 
@@ -197,7 +198,7 @@ def test_the_log_tells_of_each_address_once_a_minute(said: list[str], monkeypatc
     for host in ("192.0.2.1", "192.0.2.1", "192.0.2.2", "192.0.2.1", "192.0.2.3"):
         attack(host)
     assert told() == ["192.0.2.1", "192.0.2.2"]
-    clock.advance(refusals.LOG_INTERVAL - 3)
+    clock.advance(refusal_log.LOG_INTERVAL - 3)
     attack("192.0.2.1")
     assert told() == []
     clock.advance(10)

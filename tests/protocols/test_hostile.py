@@ -11,8 +11,8 @@ from itertools import islice
 import pytest
 from twisted.internet.task import Clock
 
-from dida.protocols import lines
-from dida.protocols.lines import LineServerFactory
+from dida.protocols import line_server
+from dida.protocols.line_server import LineServerFactory
 from tests.support.desk import Desk, Wire
 from tests.support.examples import FULL_EXAMPLES, examples
 
@@ -169,7 +169,7 @@ def test_many_floods_share_the_time_of_one(monkeypatch: pytest.MonkeyPatch) -> N
         connection._resume()
         worked.append(time.thread_time() - began)
     assert sum(worked) < STALL * slowness()
-    assert lines.TIME_SLICE_SECONDS < STALL / 10
+    assert line_server.TIME_SLICE_SECONDS < STALL / 10
     for connection in connections:
         connection.connectionLost()
     assert factory.crowd == set()

@@ -15,9 +15,9 @@ from dida.base.addresses import Address
 from dida.base.permissions import EVERYBODY, Permission, account_refusal
 from dida.client import aio
 from dida.client.connections.sockets import Connection
-from dida.protocols.progress import activity
+from dida.process.progress_deadline import activity
+from dida.protocols.connections.socket_options import tune
 from dida.protocols.security.client import Access
-from dida.protocols.tuning import tune
 from dida.supervisor.layout import is_free
 from dida.worker.runner.stacks import stack_text
 

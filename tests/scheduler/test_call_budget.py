@@ -3,7 +3,7 @@
 import sys
 
 from benchmarks.scheduler.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 
 BUDGETS = {
     SATURATED: Cost(leader=719, storage=119, commits=0.03),

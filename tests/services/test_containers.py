@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from dida.services.memory import cores
+from dida.services.node_setup.memory import cores
 
 FIRST_PROCESS = """
 import os, signal, subprocess, sys, time
-from dida.services.orphans import reap_orphans
+from dida.services.daemon.orphans import reap_orphans
 
 reap_orphans()
 shell = subprocess.run("sleep 0.1 & echo $!; exit 3", shell=True, capture_output=True)

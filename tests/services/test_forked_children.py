@@ -5,7 +5,7 @@ import pytest
 
 PROGRAM = """
 import os, signal, time, types
-from dida.protocols.forks import leave_nothing_to_children
+from dida.process.forks import leave_nothing_to_children
 
 signal.signal(signal.SIGTERM, lambda *ignored: None)
 os.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), signal.SIGTERM))

@@ -22,9 +22,11 @@ from twisted.logger import capturedLogs, formatEvent
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress
-from dida.services import node, own_process, ports
+from dida.services import node
+from dida.services.daemon import own_process
 from dida.services.node import Listening, NodeOptions, Options
-from dida.services.ports import bind
+from dida.services.node_setup import ports
+from dida.services.node_setup.ports import bind
 from tests.support.desk import Desk
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import NodeProcess, environment, free_port

@@ -14,9 +14,9 @@ from twisted.logger import ILogObserver
 
 from dida.base.addresses import Address
 from dida.console.puppetmaster.debug_port import DebugPorts
-from dida.console.stdio import ScriptConsole
 from dida.errors import UserError
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
+from dida.protocols.stdio import ScriptConsole
 from dida.protocols.wire.messages import Ok, Ping
 from dida.services.puppetmaster import Options, PuppetMasterService, makeService
 from tests.support.desk import Wire

@@ -10,8 +10,8 @@ from twisted.internet.threads import deferToThread
 
 from dida.client.storage.sessions import KnownValues
 from dida.errors import UserError
-from dida.services import engines
 from dida.services.node import Listening
+from dida.services.node_setup import engines
 from dida.services.worker import makeService
 from dida.worker.server.node import WorkerNode
 from tests.services.support import parsed

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy
 
 import dida
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from tests.sql.support.relay import row_of
 from tests.support.postgres import Postgres
 from tests.support.sql_sites import Site

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from dida.client.lowlevel import ask_leader
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.relay import KeptRuns
 from tests.sql.support.relay import insert, row_of, unsent
 from tests.support.apps import System, is_alive, write

@@ -8,7 +8,7 @@ from dida.client.lowlevel import ask_leader
 from dida.client.requests.conversation import Conversation
 from dida.client.sync import Client
 from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun, TimedOut, UserError
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.options import options_of
 from dida.sql.sender import envelope_for
 from dida.testing import local_client

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 import dida
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.sql import keepalive
 from dida.sql.errors import Failure
 from dida.testing import run_chain

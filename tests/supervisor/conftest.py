@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.protocols import slowdown
+from dida.process import slowdown
 
 
 @pytest.fixture(autouse=True)

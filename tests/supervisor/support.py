@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from dida.base.addresses import Address
 from dida.errors import TimedOut
 from dida.machine.pcs import node_process
-from dida.protocols.progress import Activity
+from dida.process.progress_deadline import Activity
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.node_entry import NodeEntry
 from dida.supervisor.layout import Node

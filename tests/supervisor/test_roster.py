@@ -11,7 +11,7 @@ from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import BackupPort
 from dida.machine.pcs.cluster import ClusterPort
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.wire.backups import ExchangeGeneration, Generation
 from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.duties import Duties, Duty

@@ -15,7 +15,7 @@ from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.cluster.registrar import Registrar
 from dida.machine.cluster.standing import Action, Standing, is_allowed, require, standing_of
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.storage.disk import archive
 from dida.supervisor import facts
 from tests.support.memory_cluster import MemoryCluster

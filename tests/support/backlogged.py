@@ -14,7 +14,7 @@ import dida.scheduler
 from benchmarks.scheduler import replay, stand_ins
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.blobs.references import PREFIX
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.wire import grammar
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.records import short_id

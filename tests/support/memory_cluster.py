@@ -17,7 +17,7 @@ from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import BackupPort
 from dida.machine.pcs.cluster import ClusterPort
 from dida.machine.project.config import Project
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.authority import key_hash
 from dida.protocols.wire.backups import ExchangeGeneration, Secrets, Setup
 from dida.protocols.wire.cluster import ClusterSettings, LeaveCluster, Ports, RemoveMember, ShowRoster, UnlistServer

@@ -11,7 +11,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
 from dida.base.addresses import Address
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 
 
 class Pipe(StringTransport):
@@ -78,7 +78,7 @@ class MemoryNetwork(Clock):
         super().__init__()
         self.ports = {}
         self.pending = deque()
-        monkeypatch.setattr("dida.protocols.links.endpoint", self._endpoint)
+        monkeypatch.setattr("dida.protocols.line_client.endpoint", self._endpoint)
 
     def _endpoint(self, reactor, host, port, **options):
         return Endpoint(self, Address(host, port))

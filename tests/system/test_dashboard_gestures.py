@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from tests.support import dashboard
 from tests.support.dashboard import MARKS, button, running, waiting
 from tools.harness.nodes import until

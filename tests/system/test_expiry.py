@@ -11,7 +11,7 @@ import pytest
 from dida.base.addresses import Address
 from dida.client.connections.sockets import Connection
 from dida.machine.pcs.backups import system_name
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security import authority, tokens
 from dida.protocols.security.client import Access
 from dida.protocols.security.files import write

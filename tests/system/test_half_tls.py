@@ -79,7 +79,7 @@ def test_every_module_can_be_the_first_that_needs_twisteds_endpoints(run, tmp_pa
     names = [f"dida.services.{role}" for role in roles]
     names += [
         "dida.client.system_client",
-        "dida.protocols.links",
+        "dida.protocols.line_client",
         "dida.machine.pcs.processes",
         "dida.machine.pcs.gateway_link",
     ]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 import dida
 from dida.cli.main import main
 from dida.errors import NoSuchRun, Unavailable
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.history import DELETED
 from dida.protocols.wire.records import short_id
 from dida.scheduler.archive.history import MAX_CALLS, Archive

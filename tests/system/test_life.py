@@ -161,7 +161,7 @@ def test_a_daemon_that_dies_before_it_is_ready(daemon: Daemon) -> None:
 
 DYING = """
 import os
-from dida.services.pid_file import PidFile
+from dida.services.daemon.pid_file import PidFile
 PidFile.write = lambda file: os._exit(70)
 from twisted.scripts.twistd import run
 run()

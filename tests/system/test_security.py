@@ -19,10 +19,10 @@ import pytest_twisted
 from dida.base.permissions import Permission
 from dida.client.sync import connect
 from dida.errors import DidaError
-from dida.protocols import tls
-from dida.protocols.clock import utc
-from dida.protocols.gate import MAX_STRANGERS_PER_ADDRESS, MAX_UNAUTHENTICATED_BYTES
-from dida.protocols.links import ReconnectingClient
+from dida.process.clock import utc
+from dida.protocols.access.authentication import MAX_STRANGERS_PER_ADDRESS, MAX_UNAUTHENTICATED_BYTES
+from dida.protocols.connections import tls
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.security import tokens
 from dida.protocols.security.authority import create, issue

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from dida import connect
 from dida.cli.main import main
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.storage.disk import archive
 from tests.support.whole import OPERATORS
 from tests.system.support.up import DIDA, SMALL, dida, running

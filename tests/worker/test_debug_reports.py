@@ -2,7 +2,7 @@
 
 from dida.base.addresses import Address
 from dida.console.puppetmaster.debug_port import DebugCommands
-from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.connections.link_pool import ConnectionPool
 from dida.protocols.wire.chains import Output
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Meta

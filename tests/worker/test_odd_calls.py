@@ -13,8 +13,8 @@ import dida.protocols.wire.journal
 from dida.base.versions import Version
 from dida.client.storage.storage_client import StorageClient
 from dida.interfaces import Access
-from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.links import Taker
+from dida.protocols.connections.link_pool import ConnectionPool
+from dida.protocols.line_client import Taker
 from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.protocols.wire.messages import Epoch, Error, Note, Read, Reply, Request, Write
 from dida.storage.replication.records.operations import superseded

@@ -11,8 +11,8 @@ from twisted.internet.task import Clock
 from dida import errors
 from dida.base.addresses import Address
 from dida.errors import Unavailable
-from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.links import Taker
+from dida.protocols.connections.link_pool import ConnectionPool
+from dida.protocols.line_client import Taker
 from dida.protocols.wire.chains import Adopt, Ended, Execute, Returned
 from dida.protocols.wire.messages import Error, Ok, Request
 from dida.protocols.wire.records import Assignment, Meta

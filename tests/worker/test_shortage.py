@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import pytest_twisted
 
-from dida.protocols.lines import LineServerFactory
-from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
+from dida.process.shortage import Lacking, lack_of, lack_of_descriptors
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.messages import Error
 from dida.worker.core.timing import Timing

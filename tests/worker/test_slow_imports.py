@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import Deferred
 
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity
+from dida.process.progress_deadline import MAX_EXTENSION_FACTOR, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.budget import Budget

@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from dida.protocols.deadlines import SLACK, Deadlines
+from dida.process.deadlines import SLACK, Deadlines
 from dida.worker.runner.threads import Threads, TimedOut
 from tests.worker.support.threads import SECONDS, Reactor
 from tools.harness.nodes import until

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
 from dida.errors import DidaError, Unavailable
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.wire.chains import CancelStep, DurableStep, Ended, Failed
 from dida.protocols.wire.live import NO_ROOM
 from dida.protocols.wire.messages import Error, Fence, Read, Write

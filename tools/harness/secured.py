@@ -12,8 +12,8 @@ from functools import cache
 from pathlib import Path
 from tempfile import mkdtemp
 
-from dida.protocols import tls
-from dida.protocols.clock import utc
+from dida.process.clock import utc
+from dida.protocols.connections import tls
 from dida.protocols.security.client import Access
 from dida.protocols.security.identity import Identity
 

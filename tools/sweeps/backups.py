@@ -15,7 +15,7 @@ from threading import Event, Thread
 
 import dida
 from dida.errors import DidaError
-from dida.protocols.clock import sleep, time_of_day
+from dida.process.clock import sleep, time_of_day
 from tools.harness.machines import Machine
 from tools.harness.nodes import free_port, until
 

@@ -2,7 +2,7 @@
 
 from twisted.application.service import ServiceMaker
 
-import dida.protocols.endpoints  # noqa: F401 - twistd loads its own plugins next, and some of them need the endpoints
+import dida.protocols.connections.endpoints  # noqa: F401 - twistd loads its own plugins next, and some of them need the endpoints
 
 storage = ServiceMaker("DIDA storage", "dida.services.storage", "A replica of DIDA's storage", "dida-storage")
 worker = ServiceMaker("DIDA worker", "dida.services.worker", "Executes operators of chains", "dida-worker")

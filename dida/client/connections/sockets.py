@@ -13,8 +13,8 @@ from io import BufferedReader
 from dida.base.addresses import Address
 from dida.client.forks import PerProcess
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable, Untrusted
-from dida.protocols.clock import monotonic
-from dida.protocols.dialling import dial, set_option
+from dida.process.clock import monotonic
+from dida.protocols.connections.dialling import dial, set_option
 from dida.protocols.security.client import Access
 from dida.protocols.security.pinning import HandshakeTimeout
 from dida.protocols.security.proofs import token_for

@@ -17,7 +17,7 @@ from dida.client.connections.sockets import Connection, Connections
 from dida.client.effects import Ask, Call
 from dida.client.requests.blob_calls import BlobCalls
 from dida.errors import DidaError, InvalidValue, Unavailable
-from dida.protocols.clock import sleep
+from dida.process.clock import sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.messages import Reply
 

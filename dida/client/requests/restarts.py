@@ -17,7 +17,7 @@ from dida.client.effects import Ask, Call, Pause
 from dida.client.requests.discovery import FIND, Discovery, Nodes
 from dida.errors import DidaError, Unavailable
 from dida.functions.origin import sending
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.loading import REPLACING, progress_in
 from dida.protocols.wire.messages import Status
 

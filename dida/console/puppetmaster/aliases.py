@@ -9,14 +9,14 @@ from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.line_work import all_of
 from dida.console.puppetmaster.nodes import READY, Node
 from dida.errors import DidaError, UserError
-from dida.protocols.barrier import place_of
-from dida.protocols.slowdown import stretched
+from dida.process.slowdown import stretched
+from dida.protocols.partitions.barrier import place_of
+from dida.protocols.partitions.reachability import Witness, node_in
 from dida.protocols.wire import grammar
 from dida.protocols.wire.cuts import Links
 from dida.protocols.wire.messages import Ok, Reply, Request, System
 from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.whole import KnownNodes
-from dida.protocols.witness import Witness, node_in
 
 REPLY_TIME = 5.0
 

@@ -7,8 +7,9 @@ from collections.abc import Callable, Sequence
 from difflib import get_close_matches
 from functools import partial
 
+from dida.base.text import MAX_FILE_BYTES
 from dida.console.application import Application
-from dida.console.data_files import MAX_SIZE, RAW, parse_data, parse_inputs
+from dida.console.data_files import RAW, parse_data, parse_inputs
 from dida.errors import UserError, shown
 
 MAX_COMPLETION_FILES = 500
@@ -66,11 +67,11 @@ def read_file(name: str, folders: Sequence[str]) -> tuple[str, bytes]:
     path = find_file(name, folders)
     try:
         with open(path, "rb") as file:
-            data = file.read(MAX_SIZE + 1)
+            data = file.read(MAX_FILE_BYTES + 1)
     except OSError as problem:
         raise UserError(f"cannot read {path}: {os.strerror(problem.errno or 0).lower()}") from None
-    if len(data) > MAX_SIZE:
-        raise UserError(f"{path} is longer than {MAX_SIZE} bytes: split it")
+    if len(data) > MAX_FILE_BYTES:
+        raise UserError(f"{path} is longer than {MAX_FILE_BYTES} bytes: split it")
     return path, data
 
 

@@ -16,8 +16,8 @@ from dida.console.puppetmaster.nodes import Node
 from dida.console.puppetmaster.refusals import no_records
 from dida.console.tables import Records
 from dida.errors import DidaError, Unreachable, UserError
-from dida.protocols.lines import GRACE
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
+from dida.protocols.line_server import GRACE
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Crash, ListRecords, Ok, Ping, Request
 

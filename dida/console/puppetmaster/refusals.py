@@ -10,7 +10,7 @@ from difflib import get_close_matches
 
 from dida.console.puppetmaster.node_spec import NodeSpec
 from dida.errors import UserError, shown
-from dida.protocols.barrier import place_of
+from dida.protocols.partitions.barrier import place_of
 
 CRASHED = "crashed by command"
 STOPPED = "stopped by command"

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 
-from dida.console.data_files import MAX_SIZE, decoded_lines
+from dida.base.text import MAX_FILE_BYTES
+from dida.console.data_files import decoded_lines
 from dida.console.puppetmaster.commands import BY_NAME, command_class
 from dida.console.puppetmaster.commands.base import Command, command_of
 from dida.console.puppetmaster.commands.nodes import NodeCommand, SchedulerCommand
@@ -51,8 +52,8 @@ def parse_line(text: str, number: int = 0, file: str = SCRIPT) -> Line | None:
 
 def parse_script(data: bytes, file: str = SCRIPT) -> tuple[Line, ...]:
     """Return the lines of a script that are neither blank nor comments, valid or not."""
-    if len(data) > MAX_SIZE:
-        raise UserError(f"{file} is longer than {MAX_SIZE} bytes: split it")
+    if len(data) > MAX_FILE_BYTES:
+        raise UserError(f"{file} is longer than {MAX_FILE_BYTES} bytes: split it")
     lines = (parse_line(text, number, file) for number, text in decoded_lines(data, file))
     return tuple(line for line in lines if line is not None)
 

@@ -13,16 +13,16 @@ from twisted.python.failure import Failure
 
 from dida.console.editing import EditedLine
 from dida.console.puppetmaster.tty import HistoryFile, TerminalMode, is_dumb, page_of, width_of
-from dida.console.stdio import Console, ConsoleListener, KeyReader, ScriptConsole, TypedConsole
 from dida.console.style import FAINT
 from dida.console.terminal import EditedConsole
-from dida.protocols.shared_streams import (
+from dida.process.shared_streams import (
     FOREGROUND_INTERVAL,
     StreamReader,
     StreamWriter,
     is_background_job,
     write_if_possible,
 )
+from dida.protocols.stdio import Console, ConsoleListener, KeyReader, ScriptConsole, TypedConsole
 
 OUTPUT_DEADLINE = 2.0
 """The seconds to wait for a slow reader to consume the remaining output after a signal."""

@@ -8,8 +8,8 @@ from twisted.internet import defer
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
 
 from dida.base.addresses import Address
-from dida.protocols.endpoints import HostnameEndpoint, connectProtocol
-from dida.protocols.links import OneRequest
+from dida.protocols.connections.endpoints import HostnameEndpoint, connectProtocol
+from dida.protocols.line_client import OneRequest
 
 TIMEOUT = 2.0
 """The seconds allowed for connecting, and again for the answer."""

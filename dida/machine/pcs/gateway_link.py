@@ -13,9 +13,9 @@ from twisted.internet.error import ConnectError, DNSLookupError
 
 from dida.base.addresses import Address
 from dida.errors import UNKNOWN_VERB, DidaError, Unavailable
-from dida.protocols.endpoints import connectProtocol
-from dida.protocols.links import OneRequest, ReconnectingClient
-from dida.protocols.tls import endpoint
+from dida.protocols.connections.endpoints import connectProtocol
+from dida.protocols.connections.tls import endpoint
+from dida.protocols.line_client import OneRequest, ReconnectingClient
 from dida.protocols.wire.messages import Ok, Reply, Request, Status, verb_of
 
 MAX_RESPONSE_BYTES = 2**16

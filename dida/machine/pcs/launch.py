@@ -1,7 +1,7 @@
 """Launches a child process: `python -m dida.machine.pcs.launch …` runs `twistd -n …` in a new session.
 
 So Ctrl-C on the parent's terminal does not reach the child, twistd need not be on the path, and output and errors keep
-their order in one file. With `--output=FILE` that file is FILE, the node's log (see `dida.services.logs`).
+their order in one file. With `--output=FILE` that file is FILE, the node's log (see `dida.services.daemon.logs`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from urllib.parse import quote
 from dida.base.addresses import Address, NodeAddress, StorageAddress, node_id
 from dida.errors import BadRequest, UserError
 from dida.machine.pcs.messages import ROLES, Start
-from dida.protocols.optional_tls import import_twisted_lightly
+from dida.protocols.connections.optional_tls import import_twisted_lightly
 from dida.protocols.wire.settings import parse_duration
 
 OUTPUT = "--output="
@@ -39,7 +39,7 @@ def runs_users_code(words: Sequence[str]) -> bool:
 
 def main(words: Sequence[str]) -> None:
     """Run twistd in this process. Garbage collection is off during the imports, which saves a tenth of the time."""
-    gc.disable()  # dida.services.own_process enables it
+    gc.disable()  # dida.services.daemon.own_process enables it
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda number, frame: None)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -47,7 +47,7 @@ def main(words: Sequence[str]) -> None:
         import_twisted_lightly("twisted.scripts.twistd")
     from twisted.scripts.twistd import run
 
-    import_module("dida.protocols.endpoints")  # before twistd loads Twisted's own plugins, which need them
+    import_module("dida.protocols.connections.endpoints")  # before twistd loads Twisted's own plugins, which need them
     os.setsid()
     os.dup2(1, 2)
     twistd = ["twistd", "-n", "--pidfile="]

@@ -10,7 +10,7 @@ from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall
 
-from dida.protocols.clock import until_multiple
+from dida.process.clock import until_multiple
 
 BUSY_INTERVAL = 0.05
 """The seconds between two reads while more output is expected."""

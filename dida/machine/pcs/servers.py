@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 
 from dida.errors import BAD_REQUEST, BadRequest, Unavailable
 from dida.machine.cluster.folder import MachineFolder
-from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.connections.link_pool import ConnectionPool
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList

@@ -9,9 +9,9 @@ import select
 from collections.abc import Iterable
 from typing import Any
 
-from dida.protocols import tls
-from dida.protocols.clock import monotonic
-from dida.protocols.lines import LineServer
+from dida.process.clock import monotonic
+from dida.protocols.connections import tls
+from dida.protocols.line_server import LineServer
 from dida.protocols.monitor.readers import LineReader, Reader
 from dida.protocols.monitor.recorder import Recorder
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from dida.protocols.clock import local_time
+from dida.process.clock import local_time
 from dida.protocols.wire.monitor import BLOCKED, Event
 
 _local_time = lru_cache(maxsize=8)(local_time)

@@ -16,8 +16,8 @@ from typing import Any
 
 from dida.base.addresses import Address
 from dida.errors import Forbidden, UserError
-from dida.protocols.clock import time_of_day, unix_time
-from dida.protocols.dialling import dial
+from dida.process.clock import time_of_day, unix_time
+from dida.protocols.connections.dialling import dial
 
 PREFIX = "dida2."
 SECRET_PREFIX = "dida-secret."  # noqa: S105 - what a server secret begins with

@@ -1,4 +1,4 @@
-"""The `cut` request, with which a console simulates a network partition. `dida.protocols.cuts` carries it out."""
+"""The `cut` request, with which a console simulates a network partition. See `dida.protocols.partitions.cuts`."""
 
 from __future__ import annotations
 

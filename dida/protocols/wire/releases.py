@@ -1,6 +1,6 @@
 """Decides from a node's reply to `status` whether its release is too old to work beside this one.
 
-Such a node would silently misread its work. `dida.protocols.release_check` asks for that reply.
+Such a node would silently misread its work. `dida.protocols.access.release_check` asks for that reply.
 """
 
 from __future__ import annotations

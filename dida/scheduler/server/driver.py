@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from dida.base.addresses import Address
 from dida.client.storage.storage_client import StorageClient
 from dida.errors import INTERNAL, DidaError, Unavailable
-from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.connections.link_pool import ConnectionPool
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.scheduler.core import effects

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from dida.base.addresses import NodeAddress
-from dida.protocols.links import ReconnectingClient, ignored
+from dida.protocols.line_client import ReconnectingClient, ignored
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.messages import Reply, SchedulerAt
 

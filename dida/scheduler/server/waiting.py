@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 from twisted.internet.defer import Deferred
 
 from dida.errors import DidaError, Unavailable
-from dida.protocols.deadlines import Deadline, Deadlines
+from dida.process.deadlines import Deadline, Deadlines
 
 T = TypeVar("T")
 

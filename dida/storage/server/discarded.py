@@ -21,7 +21,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from dida.errors import UserError
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.server.rescue import DISCARDED_SUFFIX, StateCopy, usual_directories

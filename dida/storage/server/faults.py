@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.errors import BadRequest, Unavailable, UserError
-from dida.protocols.lines import LineServer
+from dida.protocols.line_server import LineServer
 from dida.protocols.monitor.last_events import send_last_events
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.replication.failpoints import CrashAt, Failpoints, check_name, name_of

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from twisted.logger import Logger
 
 from dida.base.timestamps import Timestamp, lacking
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.monitor.dependencies import timestamp
 from dida.protocols.monitor.meaning import printable, word
 from dida.protocols.monitor.names import Names

@@ -8,7 +8,7 @@ from threading import Event, Lock, Thread
 
 from dida.blobs.store import HOLD_SECONDS
 from dida.errors import DidaError, Unavailable
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 
 PROGRESS_INTERVAL_SECONDS = 3.0
 """Seconds between two lines of progress."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from dida.console.floods import Floods
 from dida.console.work_log import event_as_text, notice_as_text
-from dida.protocols.clock import monotonic, time_of_day
+from dida.process.clock import monotonic, time_of_day
 from dida.supervisor.foreground.follower import Follower
 
 

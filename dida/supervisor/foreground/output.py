@@ -14,7 +14,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent
 from zope.interface import implementer
 
 from dida.console import work_log
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.work_events import WorkEvent
 from dida.supervisor.foreground.streams import FLUSH_TIMEOUT, STDOUT
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from dida.services.short_requests import ShortRequests
+from dida.services.node_setup.short_requests import ShortRequests
 
 
 class Probes(ShortRequests):

@@ -15,9 +15,9 @@ from twisted.logger import Logger, globalLogBeginner
 from dida.base.addresses import is_loopback
 from dida.client.admin.worker_certificate import WorkerCertificate
 from dida.errors import UserError
-from dida.protocols.shortage import raise_descriptor_limit
-from dida.services.own_process import shared_reactor
-from dida.services.signals import STOP_SIGNALS
+from dida.process.shortage import raise_descriptor_limit
+from dida.services.daemon.own_process import shared_reactor
+from dida.services.daemon.signals import STOP_SIGNALS
 from dida.supervisor.foreground.network import listen
 from dida.supervisor.foreground.output import Output
 from dida.supervisor.foreground.probes import Probes

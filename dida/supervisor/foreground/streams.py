@@ -6,7 +6,7 @@ import os
 import select
 from contextlib import suppress
 
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 
 STDOUT = 1
 STDERR = 2

@@ -10,7 +10,7 @@ from secrets import token_hex
 from attrs import frozen
 
 from dida.errors import DidaError, plain
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.storage.replication.state.recovery import Recovered
 from dida.storage.replication.state.replica_state import ReplicaState
 from dida.supervisor.backup import history_backup, restoring

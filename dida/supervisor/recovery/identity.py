@@ -9,7 +9,7 @@ from dida.base.ownership import make_directory
 from dida.machine.cluster.folder import TOKENS, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.project.files import StateFolder
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.files import write
 from dida.protocols.wire.backups import Generation, Secrets, Setup
 from dida.protocols.wire.cluster import Roster

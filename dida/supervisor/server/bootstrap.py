@@ -23,7 +23,7 @@ from dida.machine.cluster.generations import Generations
 from dida.machine.cluster.standing import Facts, Found, Join, Report, Start, Survey, Wait
 from dida.machine.project.config import Project
 from dida.machine.project.state import claim, running_pid
-from dida.protocols.clock import sleep, utc
+from dida.process.clock import sleep, utc
 from dida.protocols.security import authority
 from dida.protocols.security.server_secret import ServerSecret
 from dida.protocols.wire.backups import FOUNDING_PREFIX, Generation

@@ -15,7 +15,7 @@ from dida.machine.cluster.generations import Generations
 from dida.machine.cluster.registrar import Registrar
 from dida.machine.cluster.standing import Action, Facts, Report
 from dida.machine.project.files import StateFolder
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.storage.disk.folder import storage_folders
 from dida.supervisor.facts import facts_for
 from dida.supervisor.founding import MARKER

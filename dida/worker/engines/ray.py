@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from dida.functions.needs import Amounts, canonical
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.worker.engines.engine import (
     CONNECT_TIMEOUT_SECONDS,
     EngineAway,

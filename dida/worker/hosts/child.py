@@ -14,8 +14,8 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from dida.blobs.stalls import stalls
+from dida.protocols.connections.direct_writes import Writer
 from dida.protocols.wire import grammar
-from dida.protocols.writing import Writer
 from dida.worker.hosts.invalid_turns import decode_invalid_turn
 from dida.worker.runner import messages as m
 from dida.worker.runner.process.crashes import MAX_DUMP_BYTES

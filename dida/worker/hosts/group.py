@@ -16,8 +16,8 @@ from twisted.logger import Logger
 from dida.base.failure_kinds import FailureKind
 from dida.errors import UserError
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.deadlines import Deadlines
-from dida.protocols.shortage import lack_of
+from dida.process.deadlines import Deadlines
+from dida.process.shortage import lack_of
 from dida.protocols.wire.app import import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import NotLoaded, RunnerLost, StepFailed

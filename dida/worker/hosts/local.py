@@ -10,9 +10,9 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from dida.protocols import tracing
-from dida.protocols.deadlines import Deadlines
-from dida.protocols.shortage import Lacking
+from dida.process.deadlines import Deadlines
+from dida.process.shortage import Lacking
+from dida.protocols.monitor import tracing
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import StepFailed
 from dida.worker.hosts.connection import Connection

@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from dida.base.platforms import EMPTY_THREAD_CONTEXTS
 from dida.base.signal_masks import blocked_signals
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline, activity
+from dida.process.progress_deadline import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline, activity
 from dida.protocols.wire import grammar
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import RunnerLost, StepFailed

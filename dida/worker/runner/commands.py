@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from threading import Lock, Thread
 
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.control import MAX_JSON_CHARACTERS
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.lifecycle import Lifecycle

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 from attrs import define, field
 
 from dida.functions.origin import current_run
-from dida.protocols.clock import monotonic, sleep
+from dida.process.clock import monotonic, sleep
 
 T = TypeVar("T")
 

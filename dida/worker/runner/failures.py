@@ -16,7 +16,7 @@ from dida.functions.expected import is_expected, wants_retry
 from dida.functions.output import NotAnOutput
 from dida.functions.retry import Continue, Unsettled, requested_wait, requests_hold
 from dida.functions.texts import RETRY_REQUESTED, raised
-from dida.protocols.shortage import Lacking
+from dida.process.shortage import Lacking
 from dida.protocols.wire.reasons import WaitKind
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.messages import Failed

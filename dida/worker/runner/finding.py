@@ -8,7 +8,7 @@ from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError
 from dida.functions.definition import Target
 from dida.functions.texts import MAX_REASON, bounded
-from dida.protocols.shortage import lack_of
+from dida.process.shortage import lack_of
 from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import BrokenFile, FolderMissing, NoSuchOperator, load

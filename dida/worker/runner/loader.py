@@ -11,9 +11,9 @@ from twisted.internet.defer import Deferred
 
 from dida.base.failure_kinds import FailureKind
 from dida.functions.definition import Target
-from dida.protocols.deadlines import Deadlines
-from dida.protocols.progress import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline
-from dida.protocols.shortage import Lacking
+from dida.process.deadlines import Deadlines
+from dida.process.progress_deadline import MAX_EXTENSION_FACTOR, Activity, ProgressDeadline
+from dida.process.shortage import Lacking
 from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.source import Code

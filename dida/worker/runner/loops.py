@@ -23,8 +23,8 @@ from zope.interface import implementer
 from dida.errors import DidaError
 from dida.functions.storage import AsyncStorage
 from dida.interfaces import IStorage
-from dida.protocols.clock import monotonic
-from dida.protocols.shortage import lack_of
+from dida.process.clock import monotonic
+from dida.process.shortage import lack_of
 from dida.protocols.wire.messages import Request
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m

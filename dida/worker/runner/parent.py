@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from dida.base.adapters import RELAY_MODULE
 from dida.blobs.forking import keep_s3_usable_in_forks
 from dida.client.sending import shared as shared_clients
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m
 from dida.worker.runner import single

@@ -18,7 +18,7 @@ from multiprocessing.process import BaseProcess
 from threading import Timer
 from typing import Any
 
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.worker.runner.process.table import kill_with_descendants, start_time
 
 PRUNE_AT_PROCESS_COUNT = 256

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count, islice
 
 from dida.functions.origin import DescribeWait, current_run
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.chains import MAX_AWAITED
 from dida.worker.core.budget import BRIEF_WAIT
 from dida.worker.runner import messages as m

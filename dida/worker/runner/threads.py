@@ -19,8 +19,8 @@ from attrs import define, field, frozen
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from dida.protocols.deadlines import Deadline, Deadlines
-from dida.protocols.shortage import Lacking
+from dida.process.deadlines import Deadline, Deadlines
+from dida.process.shortage import Lacking
 from dida.protocols.wire.exemptions import SENDING_THREADS
 from dida.worker.core.budget import Budget, Timeout
 from dida.worker.runner.unpatched import SimpleQueue

@@ -27,7 +27,7 @@ from dida.functions.flows.errors import place
 from dida.functions.flows.large import fetch, needs_fetching, save
 from dida.functions.flows.replay import Replay
 from dida.functions.flows.sessions import Sessions
-from dida.protocols.links import ignored
+from dida.protocols.line_client import ignored
 from dida.protocols.wire.flows import TURN_SECONDS, Turn, Turned
 from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import NotLoaded, StepFailed

@@ -16,8 +16,8 @@ from twisted.python.failure import Failure
 from dida.client.storage.sessions import CausalContext
 from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
-from dida.protocols.clock import time_of_day
-from dida.protocols.link_pool import ConnectionPool
+from dida.process.clock import time_of_day
+from dida.protocols.connections.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Error, Reply

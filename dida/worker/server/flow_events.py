@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from dida.errors import DidaError
-from dida.protocols.clock import monotonic, time_of_day
+from dida.process.clock import monotonic, time_of_day
 from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok, Reply

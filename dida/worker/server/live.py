@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from dida import errors
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.functions.live import RecordOnce
-from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.connections.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Execute
 from dida.protocols.wire.live import NO_ROOM
 from dida.protocols.wire.messages import Error, No, Reply, Request

@@ -23,8 +23,8 @@ from twisted.logger import Logger
 from dida import errors
 from dida.base.addresses import Address
 from dida.errors import DidaError
-from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.links import Taker
+from dida.protocols.connections.link_pool import ConnectionPool
+from dida.protocols.line_client import Taker
 from dida.protocols.wire.chains import MAX_REPORT_AGE_SECONDS, Ended, Execute, Failed, adoption, aged
 from dida.protocols.wire.messages import Error, Reply, Request, verb_of
 

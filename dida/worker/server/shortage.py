@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.logger import Logger
 
-from dida.protocols.shortage import lack_of_descriptors
+from dida.process.shortage import lack_of_descriptors
 
 SHORTAGE_LOG_INTERVAL = 10.0
 """Shortest interval between two log lines about a shortage, in seconds."""

@@ -13,7 +13,7 @@ from dida.console.puppetmaster.monitoring.diagram import Diagram
 from dida.console.puppetmaster.script import parse_command, parse_script
 from dida.console.puppetmaster.script_runner import ScriptRunner
 from dida.console.style import Page
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.wire.messages import Error, Ok
 from tests.support.linked_nodes import FaultyEndpoint, LinkedNodes, address_of
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import Machine, MachineFolder
 from dida.machine.cluster.registrar import Registrar
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security import authority
 from dida.protocols.wire.cluster import ClusterSettings, Ports
 

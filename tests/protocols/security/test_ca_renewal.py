@@ -23,8 +23,8 @@ from dida.errors import UserError
 from dida.machine.cluster import registrar
 from dida.machine.cluster.invitations import Invitation
 from dida.machine.pcs.backups import system_name
-from dida.protocols import tls
-from dida.protocols.clock import utc
+from dida.process.clock import utc
+from dida.protocols.connections import tls
 from dida.protocols.security import authority, ca_renewal, expiry
 from dida.protocols.security.client import Access
 from dida.protocols.security.credentials import Credentials, FetchedAuthority
@@ -33,7 +33,7 @@ from dida.protocols.security.pinning import end_of, pin_of, pinned_token
 from dida.protocols.security.tokens import Token
 from dida.protocols.wire.status import NodeStatus
 from dida.protocols.wire.tokens import WorkerView
-from dida.services import security
+from dida.services.node_setup import security
 from dida.supervisor import founding
 from dida.supervisor.backup.health import lost_keys
 from dida.supervisor.certificates import RenewLocalCertificates

@@ -2,7 +2,7 @@
 
 import shutil
 
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.authority import LOOPBACK_HOSTS, create, issue
 from dida.protocols.security.client import Access
 from dida.protocols.security.identity import Identity

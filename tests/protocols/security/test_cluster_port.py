@@ -19,7 +19,7 @@ from dida.machine.cluster.registrar import Registrar
 from dida.machine.pcs import cluster
 from dida.machine.pcs.backups import BackupPort
 from dida.machine.pcs.cluster import ClusterPort
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security import authority
 from dida.protocols.security.credentials import Credentials
 from dida.protocols.wire.messages import Error, Ok
@@ -135,7 +135,7 @@ def test_an_interrupted_removal_shows_until_it_is_repeated(first, tmp_path):
 
 def test_an_export_of_the_authoritys_key_is_logged(first, tmp_path, monkeypatch):
     first.path.rename(tmp_path / "cluster")
-    monkeypatch.setattr("dida.protocols.tls.mine", object)
+    monkeypatch.setattr("dida.protocols.connections.tls.mine", object)
     with capturedLogs() as events:
         BackupPort(tmp_path).setup(secrets=False)
         BackupPort(tmp_path).setup(secrets=True)

@@ -11,7 +11,7 @@ from dida.errors import BadRequest, Forbidden, Unavailable
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.cluster import MAX_FAILURES, ClusterPort
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.wire.cluster import MAX_MEMBERS, ClusterSettings, Member, Ports, Roster
 from dida.supervisor import call_back, leaving
 from tests.support.fakes import the_reactor

@@ -7,7 +7,7 @@ import pytest
 
 import dida
 from dida.errors import DidaError, UserError
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security.authority import cluster_of, create, issue, issued_in, renew
 from dida.protocols.security.client import Access
 from dida.protocols.security.credentials import Credentials

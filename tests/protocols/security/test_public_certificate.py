@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.protocols.clock import time_of_day, utc
+from dida.process.clock import time_of_day, utc
 from dida.protocols.security import authority
 from dida.protocols.security.identity import Identity
 from dida.protocols.security.public_certificate import PublicCertificate

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.protocols.wire.call_ids import REPLAYED
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Revoke

@@ -11,7 +11,7 @@ from dida.console.style import PLAIN
 from dida.errors import InvalidValue, NoSuchRecord
 from dida.functions.definition import Definition
 from dida.functions.output import NotAnOutput
-from dida.protocols.shortage import Lacking
+from dida.process.shortage import Lacking
 from dida.scheduler.executions.archived import failure_group
 from dida.scheduler.executions.causes import Cause, cause_of
 from dida.worker.runner.failures import failure_of

@@ -7,7 +7,7 @@ import pytest
 
 import dida
 from dida.errors import InvalidValue
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.durable import ChangeQueue, ListQueues, Retry
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.store.rows import Postponed

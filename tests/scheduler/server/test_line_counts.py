@@ -86,7 +86,7 @@ async def test_lines_of_a_chain(
         assert counted == {**BETWEEN_NODES, "several": 0, "read": 0, "write": 0, **storage}
         sizes.append(alone.bytes)
     assert min(sizes) < most_bytes  # the nodes' periodic lines may fall into a run
-    for module in ("dida.protocols.lines", "dida.worker.server.node"):
+    for module in ("dida.protocols.line_server", "dida.worker.server.node"):
         monkeypatch.setattr(
             f"{module}.TIME_SLICE_SECONDS", 1.0
         )  # else the processor's speed decides how much shares a line

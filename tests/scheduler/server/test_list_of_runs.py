@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest_twisted
 
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.messages import Error, Ok
 from tests.support.fakes import until
 from tests.support.schedulers import Silent, System

@@ -7,7 +7,7 @@ from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
 from dida.errors import FORBIDDEN, UNKNOWN_VERB, Unavailable
-from dida.protocols.deadlines import Deadlines
+from dida.process.deadlines import Deadlines
 from dida.protocols.wire.deployments import Install
 from dida.protocols.wire.messages import Error, Ok, Status
 from dida.protocols.wire.runs import Cancel, ListRuns, Stats

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Write

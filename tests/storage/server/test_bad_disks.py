@@ -10,7 +10,7 @@ from twisted.internet.testing import StringTransport
 from dida.base.placement import Groups
 from dida.client.requests.health import health_of
 from dida.errors import UserError
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.replication.views import Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Commit, Write

@@ -10,7 +10,7 @@ from twisted.internet.testing import StringTransport
 
 from dida.base.permissions import EVERYTHING
 from dida.errors import DidaError
-from dida.protocols.lines import LineServerFactory
+from dida.protocols.line_server import LineServerFactory
 from dida.protocols.replication.keys import LEADER_ROW
 from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar

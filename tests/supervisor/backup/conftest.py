@@ -3,7 +3,7 @@
 import pytest
 from cryptography.hazmat.primitives.kdf import scrypt
 
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from dida.protocols.security import authority
 
 

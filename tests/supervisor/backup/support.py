@@ -15,7 +15,7 @@ from dida.errors import Unavailable
 from dida.machine.pcs import backups as pcs
 from dida.machine.pcs.backups import BackupPort
 from dida.machine.project.locate import SystemState
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.backups import BackupBlobs, Setup
 from dida.protocols.wire.messages import Ok, verb_of
 from dida.protocols.wire.status import PcsStatus

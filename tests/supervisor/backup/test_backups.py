@@ -13,7 +13,7 @@ from dida.errors import Damaged, Forbidden, Unavailable, UserError
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import BackupPort
 from dida.machine.project.locate import SystemState
-from dida.protocols.clock import time_of_day, utc
+from dida.process.clock import time_of_day, utc
 from dida.protocols.security import authority
 from dida.protocols.wire.backups import Generation, Secrets
 from dida.storage.disk import archive

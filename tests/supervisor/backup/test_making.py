@@ -13,7 +13,7 @@ from dida.blobs.sweep import sweep
 from dida.client.deploying.shipping import AppFiles, FolderFiles
 from dida.errors import Unavailable, UserError
 from dida.machine.pcs import backups as pcs
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.wire.app import App
 from dida.protocols.wire.backups import Secrets
 from dida.supervisor.backup import source

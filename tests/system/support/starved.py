@@ -5,7 +5,7 @@ import signal
 import time
 from contextlib import contextmanager
 
-from dida.protocols.clock import utc
+from dida.process.clock import utc
 from tools.harness.nodes import until
 
 STUCK = 900

@@ -5,7 +5,7 @@ import pytest_twisted
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from dida.protocols.deadlines import Deadlines
+from dida.process.deadlines import Deadlines
 from dida.worker.hosts.pool import PoolProcess
 from dida.worker.hosts.process import RunnerProcess
 from tests.support.fakes import until

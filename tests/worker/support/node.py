@@ -10,7 +10,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from zope.interface import provider
 
 from dida.base.addresses import NodeAddress
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
 from dida.protocols.node_commands import Answer, NodeCommands
 from dida.protocols.wire.chains import Adopt, Completed, Ended, Execute, Failed, Output, Returned
 from dida.protocols.wire.messages import NODE, Error, Ok, Request, Several, vocabulary

@@ -25,8 +25,8 @@ from dida.console.syntax import Line
 from dida.console.tables import printable
 from dida.console.words import Word, words_of
 from dida.errors import NO_SUCH_RECORD, DidaError, UserError, shown
-from dida.protocols.lines import GRACE
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.line_client import ReconnectingClient
+from dida.protocols.line_server import GRACE
 from dida.protocols.wire.messages import Error, No, Ok, Read, Reply, Request
 
 RecordCommand = ReadCommand | UpdateCommand | ExpectCommand

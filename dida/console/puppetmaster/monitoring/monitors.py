@@ -23,7 +23,7 @@ from dida.console.puppetmaster.monitoring.timeline import CUT, HEALED, SIGNALLED
 from dida.console.puppetmaster.nodes import READY, Node
 from dida.console.style import ODD
 from dida.errors import FORBIDDEN, DidaError, UserError
-from dida.protocols.clock import time_of_day
+from dida.process.clock import time_of_day
 from dida.protocols.monitor.meaning import printable
 from dida.protocols.monitor.text import line_of
 from dida.protocols.wire.monitor import CLIENT, DEFAULT_TOPICS, REPLY, REQUEST, VIEWS, Event

@@ -24,7 +24,7 @@ from twisted.logger import Logger
 import dida
 from dida.base.platforms import image_home_packages
 from dida.errors import BadRequest
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.protocols.wire.requirements import Requirements
 from dida.worker.runner.code import layer
 from dida.worker.runner.code.environment_cache import READY, cache_directory, site_packages, try_lock

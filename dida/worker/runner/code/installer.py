@@ -31,7 +31,7 @@ from packaging.utils import canonicalize_name
 from dida import __version__
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.protocols.clock import sleep
+from dida.process.clock import sleep
 from dida.protocols.wire.requirements import Line
 from dida.worker.runner.code import layer
 from dida.worker.runner.code.environment_cache import READY, clear, remove_unused, site_packages, try_lock

@@ -13,7 +13,7 @@ from contextlib import suppress
 from heapq import nlargest
 from threading import Event, Thread
 
-from dida.protocols.clock import monotonic
+from dida.process.clock import monotonic
 from dida.worker.runner.code.sources import Stamp, stamp_of
 
 MAX_DIRECTORIES = 5000

@@ -23,7 +23,7 @@ from dida.base import decoding
 from dida.base.addresses import Address
 from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, Unavailable
-from dida.protocols.clock import sleep
+from dida.process.clock import sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.chains import StepCall
 from dida.protocols.wire.messages import Error, Reply, expect_ok

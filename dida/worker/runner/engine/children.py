@@ -23,8 +23,8 @@ import msgspec
 from dida.base.platforms import EMPTY_THREAD_CONTEXTS
 from dida.errors import BadRequest, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.clock import monotonic, sleep
-from dida.protocols.progress import ProgressDeadline, activity
+from dida.process.clock import monotonic, sleep
+from dida.process.progress_deadline import ProgressDeadline, activity
 from dida.protocols.wire.bundles import app_in, unpack
 from dida.worker.engines import subtasks
 from dida.worker.runner.code.environments import Environment

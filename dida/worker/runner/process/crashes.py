@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from dida.protocols.progress import Activity, ProgressDeadline
+from dida.process.progress_deadline import Activity, ProgressDeadline
 from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, import_timeout
 from dida.worker.runner.code.roots import is_own_file
 from dida.worker.runner.code.source import CodeSource

@@ -14,7 +14,7 @@ from typing import Literal, NoReturn
 from msgspec.structs import replace
 
 from dida.functions.resources import CLOSE_TIMEOUT, close_resources
-from dida.protocols import tracing
+from dida.protocols.monitor import tracing
 from dida.protocols.wire.app import import_limit
 from dida.protocols.wire.deployments import Manifest, bounded_warnings
 from dida.worker.runner import messages as m

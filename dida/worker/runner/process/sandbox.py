@@ -23,7 +23,7 @@ from threading import Thread
 
 import dida
 from dida.errors import UserError
-from dida.protocols.clock import sleep
+from dida.process.clock import sleep
 from dida.worker.runner.process.seccomp import LINUX, can_forbid, forbid
 
 MAX_OPEN_FILES = 1024
