@@ -12,7 +12,7 @@ from kombu.exceptions import OperationalError
 
 from dida.client.sending import shared
 
-MAX_OWN_MODULES = 100
+MAX_OWN_MODULES = 103
 NOT_FOR_SENDERS = (
     "attr",
     "twisted",

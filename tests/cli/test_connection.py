@@ -5,6 +5,7 @@ import pytest
 from dida.cli import connection
 from dida.cli.down import _report
 from dida.client.connections.sockets import Connections
+from dida.client.results import RunInfo
 from dida.errors import TimedOut, Unavailable
 from dida.machine.project.locate import read_state
 
@@ -41,5 +42,5 @@ def test_the_profile_serves_a_clusters_checkout_and_any_other_directory(tmp_path
 
 def test_down_promises_nothing_about_an_older_system(tmp_path, capsys):
     (tmp_path / "system.json").write_text('{"urls": []}')
-    _report([{"run": "r1", "operators": []}], read_state(tmp_path).memory_only)
+    _report([RunInfo(run="r1", operators=[])], read_state(tmp_path).memory_only)
     assert capsys.readouterr().out.startswith("interrupting 1 run (")

@@ -5,6 +5,7 @@ import pytest
 import dida
 from dida.cli import down
 from dida.cli.down import _is_busy, _report
+from dida.client.results import RunInfo
 from dida.errors import Forbidden
 from dida.scheduler.executions import endings, placement
 from dida.testing import local_client
@@ -68,13 +69,13 @@ def test_runs_that_only_wait_are_not_said_to_be_interrupted(dida_client, capsys)
 
 
 def test_a_compensating_workflow_is_not_said_to_be_interrupted(capsys):
-    _report([{"run": "r1", "operators": [], "phase": "compensating"}], memory_only=False)
+    _report([RunInfo(run="r1", operators=[], phase="compensating")], memory_only=False)
     assert capsys.readouterr().out.startswith("leaving 1 run waiting")
 
 
 @pytest.mark.parametrize("other", ["queued", "waiting", "parked"])
 def test_a_running_run_among_others_is_said_to_be_interrupted(other, capsys):
-    _report([{"run": phase, "operators": [], "phase": phase} for phase in (other, "running")], memory_only=False)
+    _report([RunInfo(run=phase, operators=[], phase=phase) for phase in (other, "running")], memory_only=False)
     first = capsys.readouterr().out.splitlines()[0]
     assert first.startswith("interrupting")
     assert "--wait" in first

@@ -119,7 +119,7 @@ def test_a_flow_is_marked_if_nothing_else_has_gone_wrong(d, how, marked, atomic)
 def test_a_plain_run_keeps_its_mark_on_disk(d):
     run = d.submit(raising(SoldOut(), expected=SoldOut), 7)
     text = kept_run.encoded(kept_run.kept(d.system.durable.executions[run.id]))
-    assert kept_run.restored(kept_run.decoded(text), 0.0).expected
+    assert kept_run.restored(kept_run.decoded(text), 0.0).failure.expected
 
 
 def test_a_deletion_can_spare_expected_errors(d):

@@ -281,7 +281,7 @@ def test_what_was_asked_before_a_line_that_is_too_long_is_answered_before_it(ser
 
 
 class Bulky(Request, frozen=True):
-    usage: ClassVar[str] = "home WORD"
+    usage: ClassVar[str] = "greet WORD"
     permission: ClassVar[Permission] = Permission.RUNNER
     of_connection: ClassVar[bool] = True
     word: str
@@ -293,10 +293,10 @@ def test_a_connection_that_brings_bulky_requests_has_a_limit_of_its_own(server: 
     long, answer = "k" * 400, READ("k" * 400)
     stranger = Server()
     stranger.desk.vocabulary = server.desk.vocabulary
-    stranger.say("home word")
+    stranger.say("greet word")
     assert stranger.say(f"read {long}")[0].startswith('error line-too-long "longer than 200 bytes')
     server.desk.peers = ("word",)
-    server.say("home word")
+    server.say("greet word")
     assert server.say(f"read {long}") == [answer]
     assert server.say("x" * 501)[0].startswith('error line-too-long "longer than 500 bytes')
     assert Server().say(f"read {long}")[0].startswith('error line-too-long "longer than 200 bytes')

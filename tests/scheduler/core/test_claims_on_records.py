@@ -32,7 +32,7 @@ def leader():
 def test_a_step_learns_which_keys_it_holds_and_on_which_it_must_give_way(leader):
     holder = leader.request_of(leader.conflict(leader.submit("a"))).request.durable_step
     newcomer = leader.request_of(leader.submit("b")).request.durable_step
-    assert (holder.lines, holder.held_keys) == (True, ("key",))
+    assert holder.held_keys == ("key",)
     assert (newcomer.held_keys, newcomer.reserved_keys) == ((), ("key",))
 
 

@@ -27,7 +27,7 @@ def test_a_failure_is_the_same_after_a_restart_and_needs_no_fresh_retry():
     leader.report(replace(failure, settled=True, error=("KeyError", "x"), attempt=1, traceback="KeyError: x"))
     check_plain_retry(restarted(run), Retry(run.id))
     assert RunView.of(restarted(run)).failure == RunView.of(run).failure
-    assert run.traceback == "KeyError: x"
+    assert run.failure.traceback == "KeyError: x"
 
 
 def test_a_failure_that_may_have_changed_records_stays_so_after_a_restart():

@@ -125,7 +125,7 @@ def test_the_call_that_has_failed_a_nested_flow_is_preferred_to_a_caught_one():
         await flow.call(inner)
 
     with local_client() as client:
-        assert "bad cause" in find_failed_step(client, client.submit(outer).outcome().id).status["input"]
+        assert "bad cause" in find_failed_step(client, client.submit(outer).outcome().id).status.input
         with pytest.raises(UserError, match="has no failed step"):
             find_failed_step(client, client.submit(shout, "good").outcome().id)
 
@@ -145,7 +145,7 @@ def debug(client, step, function):
 
 def test_an_archived_run_is_refused_only_if_its_input_was_cut():
     with local_client() as client:
-        assert archived_step(client, "bad" * 1360, shout).status["input"] == "bad" * 1360
+        assert archived_step(client, "bad" * 1360, shout).status.input == "bad" * 1360
         with pytest.raises(UserError, match="only part of the input"):
             archived_step(client, "bad" * 2000, shout)
 

@@ -102,7 +102,7 @@ class Joined:
         if self.runner._loop:
             self.runner._loop.asyncio.close()
 
-    def _to_runner(self, message):
+    def _to_runner(self, message, is_urgent=False):
         self.runner.on_message(grammar.decoder_of(m.ToRunner).decode(grammar.to_json(message)))
 
     def send(self, message):
