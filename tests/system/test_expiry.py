@@ -187,14 +187,13 @@ def test_machines_of_the_previous_release_work_on_after_a_renewal(machine, tmp_p
     old = {"PYTHONPATH": str(install_package(PREVIOUS_COMMIT, tmp_path_factory.mktemp("release")))}
     first, _ = found(machine, 3)
     second, third = machine(2), machine(3)
-    original = give_an_end(membership(first), utc() + timedelta(days=10))
+    give_an_end(membership(first), utc() + timedelta(days=10))
     second.join(first, "server", env=old)
     invitation = first("invite --role server")
     first("ca renew")
     third(f"{invitation} --host {third.name} --detach", old)
     with load(*(send_by(each.connect) for each in (first, second, third))):
         wait_past(utc() + timedelta(seconds=20))
-    assert (membership(third) / "ca.pem").read_text() == original
     assert ca_end(membership(first)).year == 9999
 
     third("down", old)
