@@ -61,6 +61,14 @@ def test_a_run_that_is_durable_or_has_no_such_option_gets_no_warning(line):
     assert "--durable" not in invoke(line).stderr
 
 
+@pytest.mark.parametrize("filters", ["--phase cancelled", "--phase cancelled --task shout"])
+def test_deleting_by_phase_keeps_the_runs_of_other_phases(d, filters):
+    kept = {run.run for run in d.runs().runs}
+    d.options(delay=60).submit(shout, "late").cancel()
+    assert invoke(f"runs delete {filters}").stdout == "deleted 1 run\n"
+    assert {run.run for run in d.runs().runs} == kept
+
+
 @pytest.mark.parametrize("command", ["runs", "runs delete", "cancel", "retry --failed", "failures"])
 def test_every_command_refuses_a_repeated_filter(command):
     assert invoke(f"{command} --task shout --task relay", 2).stderr.count("--task was given 2 times") == 1

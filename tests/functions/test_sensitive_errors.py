@@ -14,7 +14,7 @@ from dida.functions.texts import bounded
 from dida.http.sensitive import filtered
 from dida.protocols.access.authentication import Caller
 from dida.protocols.wire.flows import Command, Turned
-from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
+from dida.protocols.wire.hidden_errors import HIDDEN, hide_reason, hide_traceback
 from dida.protocols.wire.runs import Result
 from dida.scheduler.executions.run_view import result
 from dida.scheduler.ledger.replay.turns import Turns
@@ -41,6 +41,14 @@ def test_only_a_runner_gets_the_message(d, durable):
     assert MARKER in caught.value.traceback
     assert MARKER not in shown(d)
     assert "raised ValueError: (hidden)" in shown(d) and "in refuse" in shown(d)
+
+
+def test_the_failure_that_traces_export_has_only_the_type_of_the_error(d):
+    run = d.options(durable=True).submit(refuse, MARKER)
+    assert MARKER in run.outcome().reason
+    failure = d.system.durable.machine.view_of(d.system.durable.ledger.job(run.id)).shown_failure
+    assert failure.error == ("ValueError", HIDDEN)
+    assert MARKER not in repr(failure)
 
 
 def test_an_invalid_input_is_not_quoted(d):

@@ -706,6 +706,13 @@ def test_a_superseded_child_frees_its_key_and_does_not_undo_its_successor(d, sup
     assert (run.value(), old.status().phase, DONE) == (None, "cancelled", ["reserve 30", "book 30"])
 
 
+def test_a_superseded_child_does_not_end_the_wait_for_its_workflow(d, superseded):
+    run, old = superseded
+    assert old.status().phase == "parked"
+    with pytest.raises(dida.DidaError, match=r"timed-out: .* waiting for signal cents"):
+        d.options(wait_parked=False).find(run.id).outcome(timeout=0.01)
+
+
 def test_a_superseded_child_waits_for_its_key_when_it_is_called_again(d, superseded):
     run, old = superseded
     other = fulfil.options(queue="totals", queue_key="c-7").enqueue(1)

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from dida.base.failure_kinds import FailureKind
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import Run
@@ -28,6 +29,13 @@ def test_a_failure_is_the_same_after_a_restart_and_needs_no_fresh_retry():
     check_plain_retry(restarted(run), Retry(run.id))
     assert RunView.of(restarted(run)).failure == RunView.of(run).failure
     assert run.failure.traceback == "KeyError: x"
+
+
+def test_a_run_that_has_timed_out_has_the_same_cause_after_a_restart():
+    leader, run, _ = started()
+    endings.expire(leader.executions, run.ends)
+    assert restarted(run).failure.kind == FailureKind.TIMEOUT
+    assert RunView.of(restarted(run)).cause == RunView.of(run).cause
 
 
 def test_a_failure_that_may_have_changed_records_stays_so_after_a_restart():

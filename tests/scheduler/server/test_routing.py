@@ -1,16 +1,20 @@
-"""What a standby does when the node at its leader's address is no scheduler, or an older one."""
+"""What a scheduler refuses to route, and what a standby does if its leader is no scheduler, or an older one."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from twisted.internet.address import IPv4Address
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
 
-from dida.errors import FORBIDDEN, UNKNOWN_VERB, Unavailable
+from dida.errors import FORBIDDEN, UNKNOWN_VERB, Forbidden, Unavailable
 from dida.process.deadlines import Deadlines
 from dida.protocols.wire.deployments import Install
 from dida.protocols.wire.messages import Error, Ok, Status
 from dida.protocols.wire.runs import Cancel, ListRuns, Stats
+from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.routing import Router
 
 LEADER = "127.0.0.1:5001"
@@ -63,3 +67,16 @@ def test_an_older_leader_refuses_a_newer_verb_at_once():
 
 def test_a_real_leader_gets_a_verb_that_workers_know_too():
     assert Standby(Ok((), {"role": "scheduler"}), Cancel("r1")).answers == [Ok((), {"leader": LEADER})]
+
+
+@pytest.mark.parametrize("verb", ["deploy", "upload", "install"])
+def test_a_change_of_code_without_tls_is_routed_only_from_loopback(verb):
+    def connection_from(host):
+        return SimpleNamespace(transport=StringTransport(peerAddress=IPv4Address("TCP", host, 1)))
+
+    command, node, request = getattr(SchedulerNode, f"cmd_{verb}"), Mock(), Mock()
+    with pytest.raises(Forbidden, match="loopback only"):
+        command(node, request, connection_from("192.0.2.1"))
+    assert not node.method_calls
+    command(node, request, connection_from("127.0.0.1"))
+    node.cmd_deployments.assert_called_once_with(request)
