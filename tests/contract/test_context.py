@@ -11,6 +11,7 @@ import pytest
 
 from dida.functions.link import AttemptContext
 from dida.protocols.wire import grammar
+from dida.protocols.wire.options import Option
 from tools.harness.nodes import ROOT, free_port
 
 TASKS = '''
@@ -98,3 +99,8 @@ def test_a_runner_understands_the_context_from_a_worker_of_the_previous_release(
     """That worker starts runners of this release if DIDA is upgraded in place."""
     context = grammar.decoder_of(AttemptContext).decode(b'[2,1.5,0.0,"",true,"r1","",0,false,7]')
     assert (context.attempt, context.caller, context.leader_time, context.predates_format_9) == (2, "r1", 7, True)
+
+
+def test_an_option_for_the_task_must_make_its_run_durable():
+    with pytest.raises(TypeError, match="must be durable"):
+        Option("a plain run would drop it", str, "", durable=False, for_task=True)
