@@ -40,6 +40,8 @@ def test_system_settings_keep_their_values(released):
     for key, value in table.get("app", {}).items():
         if key == "labels":
             assert read["app"][key] == {label: listed(modules) for label, modules in value.items()}
+        elif key == "defaults":  # it has had no effect since 0.14.0
+            assert key not in read["app"]
         else:
             assert listed(read["app"][key]) == listed(value)
     if "cluster" in table:
