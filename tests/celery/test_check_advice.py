@@ -18,7 +18,7 @@ SOLO = 'app.conf.worker_pool = "solo"\n'
     [
         (THREAD, "fork = true", "batcher from threading"),
         (THREAD, 'include = ["../locale"]', "dida deploy would fail"),
-        (SOLO, 'defaults = "0.5"', '"0.5" has no effect'),
+        (SOLO, 'defaults = "0.5"', "dida.toml: ok"),
     ],
 )
 def test_check_only_warns_and_recommends_no_harmful_fork(tmp_path, monkeypatch, more, setting, expected):

@@ -274,7 +274,7 @@ async def test_the_listening_service(port: int) -> None:
 @pytest.mark.system
 def test_a_nodes_process_is_not_searched_for_garbage_again_and_again() -> None:
     """What was imported is never looked at for cycles, and what is new only when it is much."""
-    program = "import gc; gc.disable(); from dida.services import own_process; own_process.shared_reactor()"
+    program = "import gc; gc.disable(); from dida.services.daemon import own_process; own_process.shared_reactor()"
     program += "; print(gc.get_freeze_count(), gc.get_threshold()[0] * gc.isenabled())"
     words = [sys.executable, "-c", program]
     frozen, young = subprocess.run(words, env=environment(), check=True, capture_output=True, text=True).stdout.split()
