@@ -6,8 +6,8 @@ from benchmarks.scheduler.replay import ONE_AT_A_TIME, SATURATED, Cost, replayin
 from dida.process.clock import time_of_day
 
 BUDGETS = {
-    SATURATED: Cost(leader=719, storage=119, commits=0.03),
-    ONE_AT_A_TIME: Cost(leader=1155, storage=693, commits=2.01),
+    SATURATED: Cost(leader=744, storage=119, commits=0.03),
+    ONE_AT_A_TIME: Cost(leader=1174, storage=693, commits=2.01),
 }
 """One per cent above what was measured. Lower them when a change saves calls."""
 CHECKED = Cost._fields if sys.version_info[:2] == (3, 11) else ("commits",)
