@@ -3,9 +3,9 @@
 A new group waits for all named nodes. Nodes without a disk, or with `--begin`, give that up at the start deadline.
 
 A group that has stopped normally resumes from the last view that its nodes have recovered, which is an ordinary change
-of that view. In a cluster, witnesses can break a tie (`dida.protocols.replication.quorums`). They get a snapshot first
-and become members of the new view, which serves only once they have entered it. Like other joiners, they have no say in
-which prepared records are committed.
+of that view. In a cluster, witnesses can break a tie (`dida.protocols.replication.quorums`). A member that never
+entered the view votes as a witness too. Witnesses get a snapshot first and become members of the new view, which serves
+only once they have entered it. Like other joiners, they have no say in which prepared records are committed.
 """
 
 from __future__ import annotations
@@ -447,9 +447,11 @@ def _has_quorum(view: View, requests: Sequence[Join], witnesses: Sequence[Member
 
 def _witnesses_of(view: View, requests: Sequence[Join]) -> list[Join]:
     """Return the nodes that may vote on a change of the view although they have not entered it."""
-    if any(_may_lack_updates(each, view) for each in _holders_of(view, requests)):
+    witnesses = [each for each in requests if _may_witness(each, view)]
+    may_have_served = not any(view.life_of(each.member.folder) for each in witnesses)
+    if may_have_served and any(_may_lack_updates(each, view) for each in _holders_of(view, requests)):
         return []
-    return [each for each in requests if _may_witness(each, view)]
+    return witnesses
 
 
 def _may_lack_updates(holder: Join, view: View) -> bool:
@@ -463,12 +465,12 @@ def _may_lack_updates(holder: Join, view: View) -> bool:
 
 
 def _may_witness(request: Join, view: View) -> bool:
-    """Return True if the sender of `request` may cast a tie-breaking vote in a change of `view`.
+    """Return True if the sender of `request` may vote on a change of `view`, as a tie-breaker or as its member.
 
     The sender must never have entered `view` or a later view. To prove that, it must still have the data folder that
     `view` lists. An emptied folder gets a new name, so it does not qualify.
     """
-    if request.member.folder not in view.tie_breakers:
+    if request.member.folder not in view.tie_breakers and view.life_of(request.member.folder) is None:
         return False
     return request.last_view is not None and request.last_view < view.rank
 

@@ -1,8 +1,10 @@
-"""Rules for older releases and for nodes without disks, which the tie-break model does not have."""
+"""Rules for older releases, for daemons and for nodes without disks, which the tie-break model does not have."""
 
 import pytest
 from msgspec.structs import replace
 
+from dida.protocols.replication.views import Install
+from dida.storage.replication.base.outputs import Persist
 from dida.storage.replication.views.joining import Joining
 from tests.models.support import Model
 from tests.storage.replication.state.support import Disks
@@ -49,3 +51,27 @@ def test_a_stalled_node_without_a_disk_keeps_its_records(stalled):
 
 def test_empty_nodes_begin_no_group_beside_a_stalled_view(stalled):
     assert list(stalled.cluster.views) == [stalled.nodes[0].replica.context.view_name]
+
+
+@pytest.mark.parametrize("sync", ["always", "lazy"])
+def test_daemons_resume_although_each_half_has_entered_another_successor_of_their_view(sync):
+    """Either successor needs three of the four, and none of them can enter the other half's."""
+    group = Disks(4, majority=True)
+    one, two, three, four = group.nodes
+    group.write(one, "key")
+    context = one.replica.context
+    stamp, old, base = context.stamp(), context.view, dict(one.replica.state.log.have)
+    members = tuple(replace(each, lazy=sync == "lazy") for each in old.members)
+    earlier = replace(old, number=2, members=members, previous=old.name, before=(tuple(m.vote for m in members),))
+    later = replace(earlier, number=3, leader="2:1", members=members[1:])
+    group.crash(*group.nodes)
+    for node, view in ((one, earlier), (two, later), (three, later), (four, earlier)):
+        group.start(node)
+        outputs = node.replica.on_peer("leader", Install(**stamp, installs=view, base=base), group.cluster.time(node))
+        node.write(entry for output in outputs if isinstance(output, Persist) for entry in output.entries)
+        assert node.replica.context.recovered_view == view.name
+        group.crash(node)
+
+    group.start(*group.nodes)
+    assert group.serve(*group.nodes, within=10.0)
+    assert [group.value(node, "key") for node in group.nodes] == ["value"] * 4
