@@ -68,6 +68,20 @@ async def keeps_calls_while_another_branch_fails(flow: dida.Flow) -> None:
 
 
 @dida.flow
+async def gathers_only_the_last_round(flow: dida.Flow) -> None:
+    for number in (5, 6):
+        calls = [flow.call(square, number)]
+    await flow.gather(*calls)
+
+
+@dida.flow
+async def forgets_a_call_after_a_caught_error(flow: dida.Flow) -> int:
+    with suppress(ValueError):
+        await flow.gather(flow.sleep(1), flow.sleep(int("x")))
+    return len([flow.call(square, 5)])
+
+
+@dida.flow
 async def stops(flow: dida.Flow) -> None:
     calls = [flow.call(square, 5)]
     raise dida.Stop(len(calls))
@@ -115,6 +129,8 @@ MISTAKES = {
     drops_calls_early: "never awaits flow.call(",
     keeps_calls_through_a_race: "never awaits flow.call(",
     keeps_calls_while_another_branch_fails: "never awaits flow.call(",
+    gathers_only_the_last_round: "never awaits flow.call(",
+    forgets_a_call_after_a_caught_error: "never awaits flow.call(",
     stops: "never awaits flow.call(",
     restarts: "never awaits flow.call(",
     drops_a_helper: "never awaits notify(",
@@ -210,7 +226,29 @@ async def wins_before_a_helper_starts(flow: dida.Flow) -> str:
     return "fine"
 
 
+@dida.flow
+async def catches_an_error_in_the_arguments(flow: dida.Flow) -> str:
+    with suppress(ValueError):
+        await flow.gather(*[flow.call(square, int(row)) for row in ("1", "x")])
+    with suppress(ValueError):
+        await flow.first(
+            flow.sleep(60),
+            flow.options(priority=1).call(square, int("x")),
+        )
+    return "fine"
+
+
+@dida.flow
+async def catches_an_error_in_the_list(flow: dida.Flow) -> str:
+    with suppress(ValueError):
+        calls = [flow.call(square, int(row)) for row in ("1", "x")]
+        await flow.gather(*calls)
+    return "fine"
+
+
 SKIPPING = [
+    catches_an_error_in_the_arguments,
+    catches_an_error_in_the_list,
     catches_a_failure,
     cancels_a_branch,
     hedges,

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import ast
 import inspect
+import linecache
 import os
 import re
 import textwrap
 from collections.abc import Callable, Iterable
 from functools import cache
+from itertools import pairwise
 from threading import Lock
-from typing import Any
+from typing import Any, TypeGuard
 
 AST_LOCK = Lock()
 """A lock for threads that parse or compile a syntax tree, so that they take turns.
@@ -25,11 +27,44 @@ REFUSED_METHODS = ("call", "run", "map", "gather", "first", "sleep", "signal")
 def _tree_of(function: Callable[..., Any]) -> ast.AST:
     try:
         lines, first = inspect.getsourcelines(function)
-        with AST_LOCK:
-            tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, SyntaxError, SystemError):  # SystemError: other libraries parse without the lock
+    except (OSError, SyntaxError):
         return ast.Pass()
-    return ast.increment_lineno(tree, first - 1).body[0]
+    return next(iter(ast.increment_lineno(_parse(lines), first - 1).body), ast.Pass())
+
+
+def _parse(lines: Iterable[str]) -> ast.Module:
+    try:
+        with AST_LOCK:
+            return ast.parse(textwrap.dedent("".join(lines)))
+    except (SyntaxError, SystemError):  # SystemError: other libraries parse without the lock
+        return ast.Module([], [])
+
+
+def is_gathered(file: str, line: int, method: str) -> bool:
+    """Return True if the calls of a method on this line go straight to `flow.gather` or `flow.first`.
+
+    Only an exception in the other arguments can then keep them from being awaited.
+    """
+    tree = _parse(linecache.getlines(file))
+    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
+    calls = [node for node in parents if _is_call_of(node, method) and node.func.end_lineno == line]
+    return bool(calls) and all(_goes_to_gather(call, parents) for call in calls)
+
+
+def _is_call_of(node: ast.AST, *methods: str) -> TypeGuard[ast.Call]:
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in methods
+
+
+def _goes_to_gather(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> bool:
+    """Return True if a value is in the arguments of `gather` or `first`, directly or in the next statement."""
+    match holder := parents[_collection_of(value, parents)]:
+        case ast.Assign(targets=[ast.Name(id=name)]):
+            following = dict(pairwise(ast.iter_child_nodes(parents[holder]))).get(holder)
+            if not isinstance(following, ast.Expr | ast.Assign | ast.Return):
+                return False
+            uses = (node for node in ast.walk(following) if isinstance(node, ast.Name) and node.id == name)
+            return any(_is_call_of(parents[_collection_of(use, parents)], "gather", "first") for use in uses)
+    return _is_call_of(holder, "gather", "first")
 
 
 def discarded_helpers(function: Callable[..., Any]) -> list[str]:
