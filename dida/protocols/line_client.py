@@ -602,6 +602,7 @@ class ReconnectingClient(LineClientListener):
     def stop(self) -> Deferred[None]:
         """Close the connection; requests in flight, and all later ones, end with Unavailable."""
         self._stopped = True
+        self.forget_refusal()
         closing = [self._close_retired(client) for client in list(self._retired)]
         if self._service.running:
             if self.client is not None:

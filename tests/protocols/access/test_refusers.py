@@ -35,6 +35,12 @@ def test_a_refusal_stands_although_other_requests_are_served(refused):
     assert refused.problems()
 
 
+def test_a_refusal_ends_when_its_link_is_stopped(refused):
+    """A pool stops a link as soon as it breaks, so that link never finds out that its node is gone."""
+    refused.link.stop()
+    assert not refused.problems()
+
+
 def test_a_refusal_ends_when_its_node_is_gone(refused):
     refused.link.on_lost(refused.link.client)
     refused.link._retry(1)
