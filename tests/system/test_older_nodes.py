@@ -1,15 +1,17 @@
 """A real node of 0.13.0 is refused when it registers or joins, and one of 0.14.0 is not."""
 
-from contextlib import closing
+from contextlib import closing, suppress
+from urllib.request import urlopen
 
 import pytest
 
 import dida
+from dida.errors import BadRequest
 from dida.protocols.wire.live import LEDGER_FORMAT
 from tests.support.apps import write
 from tests.support.releases import PREVIOUS_COMMIT, REFUSED_COMMIT, Nodes, install_package
 from tools.harness.machines import Machine
-from tools.harness.nodes import free_port, until
+from tools.harness.nodes import ROOT, free_port, until
 
 ADVICE = "stop all machines, upgrade them, then start them again"
 TASKS = """
@@ -168,3 +170,29 @@ def test_a_machine_that_joins_is_refused_once_it_runs(tmp_path, refused):
     finally:
         old.power_off()
         server.power_off()
+
+
+def is_ready(gateway):
+    with suppress(OSError), urlopen(f"{gateway}/readyz", timeout=2):
+        return True
+    return False
+
+
+def test_a_gateway_of_the_previous_release_drops_no_option_in_silence(nodes, previous):
+    nodes.storage(1, ROOT, "--data s1").wait_ready()
+    scheduler = nodes.scheduler("sc1").wait_ready()
+    nodes.worker("w1").wait_ready()
+    until("the format is in use", lambda: scheduler.status().get("format_in_use") == LEDGER_FORMAT)
+    nodes.start("http", "g1", f"--scheduler {nodes.url('sc1')}", previous)
+    url = f"http://{nodes.url('g1')}"
+    until("the gateway is ready", lambda: is_ready(url))
+
+    with dida.connect(url, deadline=60) as d:
+        assert d.options(unique="k", debounce=0.1).submit("double", 2).value() == 4
+        with pytest.raises(BadRequest, match="too old for the option batch"):
+            d.options(unique="k", debounce="1h", batch=100).submit("double", [1])
+        for name in ("user7.daily", "user8.daily"):
+            d.set_schedule(name, 1, task="double", every="1d")
+        assert [each.name for each in d.schedules("user7.")] == ["user7.daily"]
+        with pytest.raises(BadRequest, match="too old for the option queue_key"):
+            d.set_schedule("user9.daily", 1, task="double", every="1d", queue_key="user9")

@@ -234,7 +234,7 @@ class Driver(ABC):
 
         gateway = self._gateway or step.address
         response = await self.post(gateway, relay.encode(gateway, step, self._token), step.timeout)
-        reply = relay.decode(gateway, response, self._token)
+        reply = relay.decode(gateway, step.request, response, self._token)
         self._gateway = gateway
         return reply
 

@@ -522,7 +522,9 @@ def epoch_in(fields: Mapping[str, Any]) -> Epoch:
 
 def with_ignored(reply: Reply, ignored: Sequence[str]) -> Reply:
     """Return the reply with the names of the request's ignored fields added, if there were any."""
-    return structs.replace(reply, object={**reply.object, "ignored": list(ignored)}) if ignored else reply
+    if not ignored:
+        return reply
+    return structs.replace(reply, object={**reply.object, "ignored": [*reply.object.get("ignored", ()), *ignored]})
 
 
 def encode_reply(reply: Reply, tag: str | None = None) -> bytes:

@@ -2,10 +2,11 @@
 
 import pytest
 
+from dida.client.calls import ask_retry
 from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest
 from dida.protocols.wire.deployments import Deploy
-from dida.protocols.wire.durable import Retry
+from dida.protocols.wire.durable import Redo, Redoable, Retry
 from dida.protocols.wire.history import Entry
 from dida.protocols.wire.live import ListOutdated
 from dida.protocols.wire.messages import Ok
@@ -176,3 +177,14 @@ def test_an_entry_of_an_earlier_release_is_found_by_its_version(tmp_path):
     archive.trim(100.0)
     assert archive.open().execute("SELECT count(*) FROM terms").fetchone() == (0,)
     archive.close()
+
+
+def test_a_redo_is_not_sent_if_an_old_leader_has_ignored_its_version(monkeypatch):
+    def old_leader(talk, request, ends):
+        return (yield request)
+
+    monkeypatch.setattr(Conversation, "_ask_scheduler", old_leader)
+    call = ask_retry(Conversation(["localhost:1"], "test", lambda: 0.0), Redo("r1", tasks=("total",), version="7f3a"))
+    assert type(next(call)) is Redoable
+    with pytest.raises(BadRequest, match="too old to filter by version"):
+        call.send(Ok(("r1",), {"ignored": ["version"]}))
