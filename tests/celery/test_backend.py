@@ -10,7 +10,8 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import OperationalError
 
 from dida.base.step_variables import current_attempt
-from dida.errors import Unavailable
+from dida.blobs.store import BlobStore
+from dida.errors import Forbidden, StorageFull, Unavailable, Unreachable
 from dida.protocols.wire.results import PutResult
 from dida.scheduler.ledger.ended import results
 from dida.scheduler.ledger.store.rows import StoredResult
@@ -74,6 +75,26 @@ def test_a_large_result_goes_to_the_blob_store(d, app, serializer):
 def test_a_result_of_over_16_kib_goes_there_too(d, app, size, blobs):
     app.backend.mark_as_done("id", "x" * size)
     assert (app.AsyncResult("id").get(), len(d.system.durable.ledger.table.blobs)) == ("x" * size, blobs)
+
+
+@pytest.mark.parametrize("problem", [StorageFull, Forbidden, Unavailable, Unreachable])
+def test_a_result_that_fits_a_line_needs_no_working_blob_store(d, app, echo, monkeypatch, problem):
+    def refuse(*call):
+        refused.append(call)
+        raise problem("the store is broken")
+
+    refused = []
+    monkeypatch.setattr(BlobStore, "save", refuse)
+    assert (echo.delay("x" * 20_000).get(), len(refused)) == ("x" * 20_000, 1)
+
+
+def test_a_longer_result_reports_the_blob_store_s_problem(d, app, monkeypatch):
+    def refuse(*call):
+        raise StorageFull("the store is full")
+
+    monkeypatch.setattr(BlobStore, "save", refuse)
+    with pytest.raises(OperationalError, match="the store is full"):
+        app.backend.mark_as_done("id", "x" * 2_000_000)
 
 
 def test_a_cancelled_task_stops_waiting_for_a_result(d, app, monkeypatch):
