@@ -31,7 +31,8 @@ class UnknownFields:
     if that was of the same class and not in a list.
     """
 
-    def __init__(self, text: str, value: Any) -> None:
+    def __init__(self, text: str, value: Any, codec: Codec) -> None:
+        self._codec = codec
         self._root: _Part | None = None
         self._by_id: dict[int, _Part] = {}
         if "{" in text and text.lstrip().startswith(("{", "[")):
@@ -39,14 +40,15 @@ class UnknownFields:
                 if (known := to_json(value, _WHAT)) != text:
                     self._root = self._find(value, read_exactly(text), read_exactly(known))
 
-    def added_to(self, text: str, value: Any, codec: Codec) -> str:
+    def added_to(self, text: str, value: Any) -> str:
         """Return the `text` of a new `value` with these fields, unless it would then be read as another value."""
         if not (any(part.fields for part in self._by_id.values()) and text.startswith(("{", "["))):
             return text
         with suppress(InvalidValue, ValueError):
             merged = dump(self._add(self._root, value, read_exactly(text))).decode()
+            decode = self._codec.decode
             # A validator may read an old field's name into a new field, which must not undo the update.
-            if to_json(codec.decode(merged, _WHAT), _WHAT) == to_json(codec.decode(text, _WHAT), _WHAT):
+            if to_json(decode(merged, _WHAT), _WHAT) == to_json(decode(text, _WHAT), _WHAT):
                 return merged
         return text
 
@@ -62,6 +64,8 @@ class UnknownFields:
         fields = {key: data for key, data in stored.items() if key not in known and key not in declared}
         if isinstance(value, Mapping) and not known.keys() <= stored.keys() and len(known) == len(stored):
             stored, fields = dict(zip(known, stored.values(), strict=True)), {}  # its keys are spelled otherwise now
+        elif fields and isinstance(value, Mapping) and not self._codec.may_be_typed_dict(value):
+            fields = {}  # they are entries that a validator has removed
         found = ((key, self._find(part, stored.get(key), known[key])) for key, part in _members(value, known))
         self._by_id[id(value)] = part = _Part(value, fields, {key: each for key, each in found if each is not None})
         return part

@@ -1,10 +1,12 @@
 """Fields that a class lacks stay with their own record, and older runs read and write as they did."""
 
+from dataclasses import dataclass
 from typing import Annotated, Any
 from uuid import UUID
 
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 import dida
 from dida.functions import spared
@@ -45,6 +47,32 @@ def test_an_object_that_moves_takes_its_fields_along(dida_client):
 def test_a_key_that_is_spelled_otherwise_is_no_unknown_field(dida_client, kind):
     key, item = str(UUID(int=2**128 - 1)), {"cents": 1, "tax": 1}
     assert updated(dida_client, {key.upper(): item}, kind, lambda old: old) == {key: item}
+
+
+class Owner(TypedDict):
+    name: str
+
+
+class Logins(pydantic.BaseModel):
+    expiries: Annotated[dict[str, int], pydantic.AfterValidator(lambda old: {k: at for k, at in old.items() if at > 1})]
+    owner: Owner
+
+
+@dataclass
+class Window:
+    expiries: dict[str, int]
+    owner: Owner
+
+    def __post_init__(self):
+        self.expiries = {key: at for key, at in self.expiries.items() if at > 1}
+
+
+@pytest.mark.parametrize("kind", [Logins, Window])
+@pytest.mark.parametrize("live", [{}, {"new": 2}])
+def test_an_entry_that_a_class_prunes_from_a_dictionary_is_no_unknown_field(dida_client, kind, live):
+    owner = {"name": "Ada", "admin": True}
+    new = updated(dida_client, {"expiries": {"old": 1, **live}, "owner": owner}, kind, lambda old: old)
+    assert new == {"expiries": live, "owner": owner}
 
 
 class Card(pydantic.BaseModel):
