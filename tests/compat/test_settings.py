@@ -67,6 +67,9 @@ def test_queues_and_schedules_are_declared(released):
     for kind, found in (("queues", declared.queues), ("schedules", declared.schedules)):
         for name, settings in table[kind].items():
             for key, value in settings.items():
+                if key == "task":
+                    assert list(found[name]["operators"]) == [value]
+                    continue
                 is_list_in_text = key == "operators" and isinstance(value, str)
                 assert found[name][key.replace("-", "_")] == (value.split() if is_list_in_text else value)
 
