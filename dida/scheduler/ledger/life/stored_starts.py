@@ -13,7 +13,7 @@ from itertools import count
 
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.queueing.queues import Backlog
-from dida.scheduler.ledger.queueing.rates import Starts
+from dida.scheduler.ledger.queueing.rates import CATCH_UP_SECONDS, Starts
 from dida.scheduler.ledger.store.rows import Job, Key, RateStart
 from dida.scheduler.ledger.store.slices import slices
 
@@ -44,11 +44,11 @@ class StoredStarts:
         self._names: dict[str, tuple[str, str | None]] = {}
         """The scope and name of each row in `_rows`, by its id."""
 
-    def load(self, since: float) -> Iterator[None]:
+    def load(self, since: float, late_since: float) -> Iterator[None]:
         """Load the start times that earlier leaders have stored, and yield between slices of the work.
 
         `since` is the wall-clock time at which leaders began to store them. Earlier start times are inferred from the
-        runs' own rows.
+        runs' own rows. A run that was recorded from `late_since` on may have reached its worker only now.
         """
         jobs = self._jobs
         scopes = self._attach({_OPERATORS: jobs.labels.operator_starts})
@@ -60,7 +60,8 @@ class StoredStarts:
                 if start := row.start:
                     heappush(self._expiries, (row.until, row.id))
                     if start.scope in scopes:  # the clock may have been set back
-                        ahead = min(start.time + CLOCK_MARGIN - wall, start.ahead)
+                        is_late = start.time >= late_since - CATCH_UP_SECONDS
+                        ahead = start.ahead if is_late else min(start.time + CLOCK_MARGIN - wall, start.ahead)
                         scopes[start.scope].inherit(start.name, now + ahead)
             yield
         for some in slices(jobs.all.values()):
