@@ -13,7 +13,7 @@ from attrs import define, field
 from dida.functions.definition import Target
 from dida.functions.link import separate_decimal_context
 from dida.functions.middleware import Middleware
-from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.loading import FolderMissing, OperatorFolder
 from dida.worker.runner.code.packages import PREFIX
 from dida.worker.runner.imports import ImportContext
 from dida.worker.runner.policy import Hooks
@@ -65,6 +65,8 @@ def imported_files(folder: str) -> ImportedFiles:
 def find_in_folder(folder: str, name: str) -> Target:
     """Return the operator of that name. Raises DidaError."""
     path = os.path.abspath(folder)
+    if not os.path.exists(path):
+        raise FolderMissing(f"cannot find {name} without an [app] in dida.toml or the folder {folder}: run dida init")
     return _imports(path).run(lambda: _cached_folder(folder, path).find(name))
 
 

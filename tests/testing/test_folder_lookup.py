@@ -3,6 +3,9 @@
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
 
+import pytest
+
+from dida.errors import DidaError
 from dida.testing import local_client
 from tests.support.apps import write
 
@@ -44,3 +47,8 @@ def test_a_relative_folder_follows_the_working_directory(tmp_path, monkeypatch):
         monkeypatch.chdir(write(tmp_path / word, {"steps/words.py": SOURCE.format(word=word, name="say")}))
         with local_client("steps") as d:
             assert d.call("say") == word
+
+
+def test_a_project_without_an_application_or_a_folder_is_advised_to_run_init(tmp_path):
+    with local_client(folder=str(tmp_path / "operators")) as d, pytest.raises(DidaError, match="run dida init"):
+        d.call("absent")
