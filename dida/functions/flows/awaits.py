@@ -4,22 +4,14 @@ from __future__ import annotations
 
 import ast
 import inspect
-import linecache
 import os
 import re
-import textwrap
 from collections.abc import Callable, Iterable
 from functools import cache
-from itertools import pairwise
-from threading import Lock
-from typing import Any, TypeGuard
+from typing import Any
 
-AST_LOCK = Lock()
-"""A lock for threads that parse or compile a syntax tree, so that they take turns.
+from dida.functions.flows.syntax import collection_of, parse
 
-Python 3.11 shares one recursion counter among threads, and raises SystemError on a mismatch
-(https://github.com/python/cpython/issues/106905).
-"""
 REFUSED_METHODS = ("call", "run", "map", "gather", "first", "sleep", "signal")
 """The methods of `Flow` for which a forgotten `await` is refused on loading. For others, open flows would be parked."""
 
@@ -29,42 +21,7 @@ def _tree_of(function: Callable[..., Any]) -> ast.AST:
         lines, first = inspect.getsourcelines(function)
     except (OSError, SyntaxError):
         return ast.Pass()
-    return next(iter(ast.increment_lineno(_parse(lines), first - 1).body), ast.Pass())
-
-
-def _parse(lines: Iterable[str]) -> ast.Module:
-    try:
-        with AST_LOCK:
-            return ast.parse(textwrap.dedent("".join(lines)))
-    except (SyntaxError, SystemError):  # SystemError: other libraries parse without the lock
-        return ast.Module([], [])
-
-
-def is_gathered(file: str, line: int, method: str) -> bool:
-    """Return True if the calls of a method on this line go straight to `flow.gather` or `flow.first`.
-
-    Only an exception in the other arguments can then keep them from being awaited.
-    """
-    tree = _parse(linecache.getlines(file))
-    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
-    calls = [node for node in parents if _is_call_of(node, method) and node.func.end_lineno == line]
-    return bool(calls) and all(_goes_to_gather(call, parents) for call in calls)
-
-
-def _is_call_of(node: ast.AST, *methods: str) -> TypeGuard[ast.Call]:
-    return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in methods
-
-
-def _goes_to_gather(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> bool:
-    """Return True if a value is in the arguments of `gather` or `first`, directly or in the next statement."""
-    match holder := parents[_collection_of(value, parents)]:
-        case ast.Assign(targets=[ast.Name(id=name)]):
-            following = dict(pairwise(ast.iter_child_nodes(parents[holder]))).get(holder)
-            if not isinstance(following, ast.Expr | ast.Assign | ast.Return):
-                return False
-            uses = (node for node in ast.walk(following) if isinstance(node, ast.Name) and node.id == name)
-            return any(_is_call_of(parents[_collection_of(use, parents)], "gather", "first") for use in uses)
-    return _is_call_of(holder, "gather", "first")
+    return next(iter(ast.increment_lineno(parse(lines), first - 1).body), ast.Pass())
 
 
 def discarded_helpers(function: Callable[..., Any]) -> list[str]:
@@ -127,7 +84,7 @@ def _awaitable_methods() -> frozenset[str]:
 def discarded_calls(tree: ast.AST) -> list[int]:
     """Return the lines where a flow builds a collection of calls, as in a comprehension, and evidently discards it."""
     calls, parents = _calls_in(tree, _awaitable_methods())
-    collected = ((call, whole) for call in calls if (whole := _collection_of(call, parents)) is not call)
+    collected = ((call, whole) for call in calls if (whole := collection_of(call, parents)) is not call)
     return sorted(
         {call.lineno for call, whole in collected if all(_is_dropped(use, parents) for use in _uses(whole, parents))}
     )
@@ -142,18 +99,6 @@ def _calls_in(tree: ast.AST, methods: Iterable[str]) -> tuple[list[ast.Call], di
     parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
     calls = [node for node in parents if isinstance(node, ast.Call) and awaited.fullmatch(ast.unparse(node.func))]
     return calls, parents
-
-
-def _collection_of(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> ast.AST:
-    """Return the outermost list, comprehension or similar expression that merely holds `value`, or else `value`."""
-    match parent := parents[value]:
-        case ast.List() | ast.Tuple() | ast.Set() | ast.Dict() | ast.IfExp() | ast.Starred():
-            return _collection_of(parent, parents)
-        case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-            return _collection_of(parent, parents)
-        case ast.Call(func=ast.Name(id="list" | "tuple" | "set")):
-            return _collection_of(parent, parents)
-    return value
 
 
 def _uses(call: ast.AST, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:

@@ -10,7 +10,8 @@ import pytest
 from twisted.internet.defer import Deferred
 
 import dida
-from dida.functions.flows.awaits import AST_LOCK, forgotten_await
+from dida.functions.flows.awaits import forgotten_await
+from dida.functions.flows.syntax import AST_LOCK
 from dida.scheduler.ledger.workflows import flows
 from dida.testing import NotDeterministic, every_crash
 from tests.support.flows import do, echo, log, reason, undo

@@ -23,7 +23,7 @@ from unicodedata import normalize
 
 from attrs import define, evolve, frozen
 
-from dida.functions.flows.awaits import AST_LOCK
+from dida.functions.flows.syntax import AST_LOCK
 from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
 from dida.worker.runner.code.decorated import Function, constants_in, options_of, roughly, spec_in
 
