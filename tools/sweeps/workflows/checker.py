@@ -180,7 +180,8 @@ class Checker:
         current = set({place: run for run, place in self._world.places.items()}.values())
         is_repaired = not any(WRONG in entry.value[0] for run, entry in self._entries("used") if run in current)
         is_swapped = any(entry.name != entry.value[1] for _, entry in self._entries("used"))
-        if (time_decides and kinds & MOVED_BY_THE_BUG) or is_disturbed or is_swapped or not is_repaired:
+        is_moved = played.has_restarted_delay or kinds & MOVED_BY_THE_BUG
+        if (time_decides and is_moved) or is_disturbed or is_swapped or not is_repaired:
             return
 
         self.counts["compared with the fixed code"] += 1

@@ -13,7 +13,7 @@ from dida.errors import BadRequest, NoSuchRun, Unavailable
 from dida.scheduler.ledger.store.rows import CANCELLED, DONE, ENDED, FAILED, PARKED
 from dida.testing import local_client
 from dida.testing.client import LocalClient
-from tools.sweeps.workflows.application import KEYED_QUEUE, OPERATORS, Stage, World, main
+from tools.sweeps.workflows.application import KEYED_QUEUE, OPERATORS, WRONG, Stage, World, main
 from tools.sweeps.workflows.cases import DAY, Case
 from tools.sweeps.workflows.system import Workers
 
@@ -32,7 +32,9 @@ class Played:
     redos: list[str] = Factory(list)
     """For each redo, the phase in which it found the workflow, or an empty string if it was refused."""
     has_lost_runs: bool = False
-    """True if a week has passed between the failures of a call and of its workflow, so the call's run may be gone."""
+    """True if a week has passed between the failure of a call and a retry, so the call's run may be gone."""
+    has_restarted_delay: bool = False
+    """True if a redo has found a call with a wrong input in its delay. Its successor waits for the whole delay."""
     phase: str = ""
     reason: str = ""
     result: str | None = None
@@ -179,6 +181,8 @@ class _Player:
         if self._phase not in (FAILED, CANCELLED):
             return
         self._world.broken.clear()
+        failed = (each.time for each in self._world.executions if not each.has_succeeded)
+        self._played.has_lost_runs |= any(self._scheduler.now() - time > 7 * DAY for time in failed)
         if not self._attempt("retry", self._run.retry) and may_continue:
             self._attempt("continue", lambda: self._run.retry(continue_=True))
 
@@ -216,7 +220,8 @@ class _Player:
 
         self._world.has_bug = False
         # A call that is still queued would be made anew if its delay changed.
-        queued = (job for job in self._scheduler.ledger.jobs.all.values() if not job.began and not job.ended)
+        queued = [job for job in self._scheduler.ledger.jobs.all.values() if not job.began and not job.ended]
+        played.has_restarted_delay |= any(job.delay and WRONG in job.input for job in queued)
         self._world.repaired = {each.place for each in self._world.executions}
         self._world.repaired.difference_update((job.option("tags") or {}).get("place") for job in queued)
         if self._original_redos is None:
