@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 
 import pytest
 
-from dida.base.permissions import Permission
+from dida.base.addresses import Address
+from dida.base.permissions import EVERYTHING, Permission
+from dida.client.connections import relay
+from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest
+from dida.http.exchange import Exchange
+from dida.http.relay import NodeLine, pass_line
+from dida.protocols.access.authentication import Caller
 from dida.protocols.wire import grammar
-from dida.protocols.wire.messages import Error, No, Ok, Read, form_of, vocabulary
-from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.durable import Redo, Redoable
+from dida.protocols.wire.messages import Error, No, Ok, Read, Reply, Request, form_of, vocabulary
+from dida.protocols.wire.runs import ListRuns, Run
 from tools.manual.tables import NODES
 
 
@@ -95,3 +103,44 @@ def test_a_name_that_is_no_text() -> None:
     """Half a surrogate pair in a name is refused as everywhere."""
     with pytest.raises(BadRequest):
         grammar.decode(rb'read k {"\ud800": 1}', vocabulary(Read))
+
+
+def relayed(line: str, reply: Reply) -> dict[str, object]:
+    """Return the fields of a gateway's response to a line that the node answers with `reply`."""
+    talk = Conversation(["localhost:1"], "test", lambda: 0.0)
+    call = pass_line(Exchange(talk, (), {}, None, NodeLine("localhost:1", line), None, Caller(EVERYTHING, "alice")))
+    next(call)
+    with pytest.raises(StopIteration) as ended:
+        call.send(reply)
+    return ended.value.value.fields
+
+
+def received(request: Request, fields: dict[str, object]) -> Reply:
+    """Return the reply that a client reads from a gateway's response with these fields."""
+    return relay.decode(Address("localhost", 2), request, b"HTTP/1.1 200 OK\r\n\r\n" + json.dumps(fields).encode())
+
+
+def test_a_gateway_names_what_it_has_left_out() -> None:
+    """The node never sees a member that the gateway does not know, so the client learns of it from the gateway."""
+    fields = relayed('run x A {"later": 1}', Ok(("r1",)))
+    assert received(Run("x", ("A",)), fields) == Ok(("r1",), {"ignored": ["later"]})
+
+
+def test_the_names_of_a_gateway_are_added_to_those_of_the_node() -> None:
+    """If the gateway and the node have each ignored a member, the client learns of both."""
+    fields = {"line": 'ok r1 {"ignored":["batch"]}', "ignored": ["later"]}
+    assert received(Run("x", ("A",)), fields).object["ignored"] == ["batch", "later"]
+
+
+def test_a_gateway_that_has_left_out_nothing_is_not_taken_for_an_older_one() -> None:
+    """An option that release 0.14 lacks counts as accepted if the gateway's list is present and empty."""
+    run = Run("x", ("A",), unique="k", debounce=1.0, batch=100)
+    assert received(run, relayed(grammar.encode(run).decode(), Ok(("r1",)))) == Ok(("r1",))
+
+
+@pytest.mark.parametrize("kind", [Redo, Redoable])
+def test_the_client_knows_what_a_gateway_of_0_14_leaves_out_of_a_redo(kind: type[Redo]) -> None:
+    """That gateway sends no list. Without its `version`, a redo would repeat the calls of all versions."""
+    narrow = kind("r1", tasks=("total",), version="7f3a", waits="keep")
+    assert sorted(received(narrow, {"line": "ok r1"}).object["ignored"]) == ["version", "waits"]
+    assert received(kind("r1", tasks=("total",)), {"line": "ok r1"}) == Ok(("r1",))

@@ -1,8 +1,11 @@
 """Many schedules: bursts, pages, metrics, and the schedules of runners."""
 
 import pytest
+from msgspec.structs import replace
 
 from dida.client.admin.declared import Declared
+from dida.client.queues import page_of_schedules
+from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest, Forbidden, Unavailable, UserError
 from dida.machine.project.config import Project
 from dida.protocols.wire.durable import ChangeSchedule, ListSchedules, RunPastTimes, RunSchedule
@@ -100,6 +103,22 @@ def test_the_client_returns_all_pages(dida_client, monkeypatch):
         dida_client.set_schedule(f"s{number}", task="a", every="1d", queue_key=f"k{number}")
     assert [each.queue_key for each in dida_client.schedules()] == ["k0", "k1", "k2", "k3", "k4"]
     assert [each.name for each in dida_client.schedules("s", after="s0", limit=3)] == ["s1", "s2", "s3"]
+
+
+def test_a_list_that_a_gateway_of_0_14_has_cut_short_is_refused(it, monkeypatch):
+    """That gateway drops the prefix and the cursor, so the schedules after the leader's first page would be missing."""
+
+    def through_old_gateway(talk, request, ends):
+        reply = yield request
+        return replace(reply, object={**reply.object, "ignored": ["prefix"]})
+
+    monkeypatch.setattr(Conversation, "_ask_scheduler", through_old_gateway)
+    for name in ("a", "b", "c"):
+        it.set(name)
+    call = page_of_schedules(Conversation(["localhost:1"], "test", lambda: 0.0), ListSchedules(prefix="c"))
+    next(call)
+    with pytest.raises(BadRequest, match="too old to list so many schedules"):
+        call.send(it.answer(ListSchedules(limit=2)))
 
 
 def test_metrics_label_declared_schedules_first_and_sum_the_rest(it, monkeypatch):
