@@ -97,6 +97,19 @@ def test_a_longer_result_reports_the_blob_store_s_problem(d, app, monkeypatch):
         app.backend.mark_as_done("id", "x" * 2_000_000)
 
 
+def test_a_longer_result_waits_for_an_unreachable_blob_store(d, app, monkeypatch):
+    """A result that does not fit a line is not lost while the store's gateway restarts."""
+
+    def save_after_a_restart(*call):
+        monkeypatch.setattr(BlobStore, "save", save)
+        raise Unreachable("the gateway is restarting")
+
+    save = BlobStore.save
+    monkeypatch.setattr(BlobStore, "save", save_after_a_restart)
+    app.backend.mark_as_done("id", "x" * 2_000_000)
+    assert app.AsyncResult("id").get() == "x" * 2_000_000
+
+
 def test_a_cancelled_task_stops_waiting_for_a_result(d, app, monkeypatch):
     polls = []
     monkeypatch.setattr(type(app.backend.store), "changes", lambda *call: polls.append(call) or {})
