@@ -1,6 +1,7 @@
 """A mistake that DIDA detects fails the run, unless the run was accepted before ledger format 8."""
 
 import functools
+import linecache
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -154,6 +155,13 @@ def test_an_older_run_succeeds_with_a_warning(dida_client, function):
     with accepted(dida_client, is_old=True):
         run = dida_client.options(durable=True).submit(function)
     assert MISTAKES[function] in run.result().members["warnings"][0]
+
+
+def test_a_forgotten_call_fails_the_run_although_its_source_is_unavailable(dida_client, monkeypatch):
+    """A call is excused only if the source shows that it goes to `gather` or `first`."""
+    getlines = linecache.getlines
+    monkeypatch.setattr(linecache, "getlines", lambda file, *rest: [] if file == __file__ else getlines(file, *rest))
+    assert "never awaits flow.call(" in dida_client.options(durable=True).submit(keeps_calls).outcome().reason
 
 
 def test_a_thread_of_an_atomic_task_sends_nothing(dida_client):
