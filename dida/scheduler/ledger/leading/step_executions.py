@@ -213,7 +213,9 @@ class StepExecutions:
             job, need = self.job_of(run), (run.code, run.label, run.build, run.chain[0].operator)
             if job is None or not run.unassigned or run.state != GOING_ON:
                 del self.waiting_retries[run]
-            elif need not in blocked and job in self._ledger.jobs.backlogs[job.queue].running:
+                continue
+            backlog = self._ledger.jobs.backlogs[job.queue]
+            if need not in blocked and job in backlog.running and not backlog.is_paused_for(job):
                 workers = self._executions.catalog.with_label(run.label, reachable)
                 if placement.can_begin(self._executions, run, workers) and self._begin(run, job, workers):
                     yield run
@@ -380,9 +382,9 @@ class StepExecutions:
     def _awaits_worker(self, run: ExecutionRecord, job: Job, workers: Places) -> bool:
         """Return True if an execution must go on waiting for a worker or a queue slot, so that `resume` skips it.
 
-        The execution's slot is released while no worker has its label or operator, and regained afterwards. Some
-        executions must fail if their operator stays missing. For these the result is False, so that `resume` can time
-        them out.
+        The execution's slot is released while no worker has its label or operator, and regained afterwards. So is that
+        of a retry which waits for a better worker, while its queue is paused or held. Some executions must fail if
+        their operator stays missing. For these the result is False, so that `resume` can time them out.
         """
         backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._executions.catalog
         labels = self._ledger.jobs.labels
@@ -399,6 +401,8 @@ class StepExecutions:
             labels.on_launch(job)
             backlog.release(job)
             return False
+        elif run.awaits_better_worker and backlog.is_paused_for(job):
+            backlog.release(job)
         elif run.unassigned and not backlog.regain(job):
             backlog.add_resuming(job)
         elif run.unassigned:
