@@ -155,6 +155,12 @@ def test_vanished_data_is_refused_until_the_user_asks_for_a_fresh_start(up, tmp_
     assert up(line=f"{line} --fresh").status == up().status == 0
 
 
+def test_a_start_without_tls_refuses_certificates_that_its_nodes_would_inherit(up, tmp_path, monkeypatch):
+    monkeypatch.setenv("DIDA_TLS", str(tmp_path))
+    refused = up(config="storage-nodes = 1")
+    assert refused.status == 2 and "DIDA_TLS is set, but this system has no TLS" in refused.text
+
+
 def test_a_group_without_directories_is_refused(up, tmp_path):
     up(config='data = "data"\nstorage-nodes = 4\n[storage]\nreplication-factor = 2')
     shutil.rmtree(tmp_path / "shop/data/s3")

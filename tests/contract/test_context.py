@@ -70,6 +70,7 @@ def add_the_option(root):
 def test_all_of_ctx_is_the_same_on_every_path(tmp_path):
     def python(*words, **variables):
         environment = os.environ | variables | {"PYTHONPATH": str(tmp_path / "copy")}
+        environment.pop("DIDA_TLS", None)  # `make secured` sets it for nodes that are started by hand
         done = subprocess.run([sys.executable, *words], cwd=project, env=environment, capture_output=True, timeout=120)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout
