@@ -4,7 +4,10 @@ from itertools import permutations
 
 import pytest
 
+from dida.protocols.replication.views import Counts
+from dida.storage.replication.views import sides
 from tests.storage.replication.views.support import Daemons
+from tests.support.lone_replica import in_view, view_of
 
 ORDERS = ["before the vote", "after the vote", "restart after the vote"]
 
@@ -65,3 +68,16 @@ def test_it_wins_although_the_joiner_has_become_a_leader(order, is_writer_first)
         daemons.crash(second)
         assert daemons.serve(joiner, within=10.0)
         assert keys_after_healing(daemons, first) == ["new", "old"], numbers
+
+
+def test_views_that_share_only_a_joiner_are_rivals():
+    """This rule and the next stand in for each other in the orders above, so each has a test of its own."""
+    assert sides.are_rivals(view_of("13"), view_of("23", era=1))
+    assert not sides.are_rivals(view_of("13"), view_of("32", era=1))
+
+
+@pytest.mark.parametrize(("updates", "is_rival"), [(3, True), (4, False)])
+def test_a_view_that_lacks_what_all_members_had_is_a_rival_whoever_leads_it(updates, is_rival):
+    replica = in_view(1, view_of("13"))
+    replica.state.stream_ends.final_counts = {"7:old": 4}
+    assert replica.membership._is_rival(view_of("3", 9, era=1), Counts({"7:old": updates})) == is_rival
