@@ -86,7 +86,8 @@ def test_an_unconfirmed_action_gets_a_sentence(system, page):
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["down", "frozen"])
 def test_nodes_are_stale_without_the_gateway(system, page, is_frozen):
     def check():
-        expect(page.get_by_role("alert")).to_contain_text("Not up to date", timeout=40_000)
+        # The list of processes may add a warning of its own.
+        expect(page.get_by_role("alert").first).to_contain_text("Not up to date", timeout=40_000)
         expect(page.locator(".state.ready")).to_have_count(0)
 
     page.goto("/nodes")
