@@ -36,6 +36,7 @@ KNOWN = {
     "idle: steps that wait in a busy worker hold its queue's slots",
     "idle: a step that waits in a busy worker after a backoff holds the pool's place",
     "idle: threads and processes share its queue's slots",
+    "idle: a step that waits for a process holds its key's rate",
 }
 """What the design accepts: hooks have a higher priority, a step stays where it is sent, and slots count threads.
 
@@ -254,9 +255,17 @@ class Checker:
         backlog = self._world.ledger.jobs.backlogs[task.queue]
         if backlog.is_full and any((each.operator == "pool") != (task.operator == "pool") for each in own):
             return "threads and processes share its queue's slots"
+        if self._is_key_rate_held(task, own):
+            return "a step that waits for a process holds its key's rate"
         if self._world.executions.pools.waiting:
             return "steps that wait for a process hold its place"
         return "unknown"
+
+    def _is_key_rate_held(self, task, own):
+        if not (task.key and self._workload.limits[task.queue].get("per_key_rate")):
+            return False
+        inputs = {run.input for run in self._world.executions.pools.waiting}
+        return any(each.key == task.key and each.name in inputs for each in own)
 
     def _is_pool_held_after_backoff(self):
         """Return True if the pools are full, and count a waiting step that has kept its slot under a `concurrency`."""
