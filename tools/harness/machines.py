@@ -54,11 +54,14 @@ class Machine:
         before = self.files()
         status, text = self.run(line, env)
         assert status != 0 and text.startswith("dida: ") and text.count("\n") == 1, text
-        assert self.files() == before
+        changed = set(self.files()) ^ set(before)
+        assert not changed, changed
         return text
 
     def files(self):
-        return sorted(path for path in self.root.rglob("*") if not {"data", "logs"} & set(path.parts))
+        """Return the machine's files, except those that a running system writes by itself."""
+        own = {"data", "logs", "valid.toml", "valid.toml.new"}  # the supervisor copies each valid edit of dida.toml
+        return sorted(path for path in self.root.rglob("*") if own.isdisjoint(path.parts))
 
     def join(self, server, role, more="", env=None):
         line = server(f"invite --role {role}")
