@@ -28,6 +28,7 @@ def operators(d):
     return sorted(run.operators[0].rpartition(".")[2] for run in d.runs(limit=1000).runs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [charge, order])
 @pytest.mark.parametrize("later_runs", [0, 400], ids=["recent", "compressed"])
 def test_a_hook_goes_with_its_run(dida_client, task, later_runs):

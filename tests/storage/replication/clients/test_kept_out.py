@@ -29,6 +29,7 @@ def replies_to(request, cluster, node, seconds):
     return replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TWO_WAY + ONE_WAY)
 def test_a_node_that_is_kept_out_refuses_at_once_and_serves_after_the_repair(cluster, kind):
     _, s2, s3 = cluster.nodes.values()

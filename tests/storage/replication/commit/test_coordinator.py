@@ -1823,6 +1823,7 @@ def test_what_was_kept_is_not_of_the_next_view() -> None:
 # --- what comes late ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("late_at", "home_dies"), [(1, False), (2, False), (3, False), (1, True), (3, True)])
 @pytest.mark.parametrize("verb", ["write", "updateif"])
 def test_a_first_try_that_comes_after_its_retry(late_at: int, home_dies: bool, verb: str) -> None:

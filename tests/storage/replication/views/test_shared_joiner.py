@@ -50,6 +50,7 @@ def keys_after_healing(daemons, paused):
     return daemons.outcome(within=20.0)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.1, 0.7, 6.0])
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_side_with_the_update_wins(order, pause):
@@ -59,6 +60,7 @@ def test_the_side_with_the_update_wins(order, pause):
         assert keys_after_healing(daemons, writer) == ["new", "old"], numbers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_writer_first", [True, False])
 @pytest.mark.parametrize("order", ORDERS)
 def test_it_wins_although_the_joiner_has_become_a_leader(order, is_writer_first):
