@@ -38,6 +38,7 @@ def collected(*command):
     return {line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line}
 
 
+@pytest.mark.release
 @pytest.mark.system
 @pytest.mark.timeout(600)
 def test_no_test_falls_between_the_two_targets():

@@ -23,12 +23,14 @@ def test_the_newest_results_are_kept_when_the_packs_are_full_and_there_is_no_blo
     assert (kept == 300) == (daemons.release != "0.9.0"), kept
 
 
+@pytest.mark.release
 def test_old_results_leave_room_on_a_small_disk_for_a_task_that_needs_a_blob(daemons, small_disk):
     daemons.start(scheduler=f"--blobs {small_disk}")
     has_room = daemons.run("finish(400, text, 100_000, 100_000)\nresult = succeeds(text.enqueue(10**7, 10**7))")
     assert has_room == (daemons.release != "0.9.0")
 
 
+@pytest.mark.release
 def test_fresh_successes_stay_in_the_ledger_while_failures_fill_it(daemons, tmp_path):
     (blobs := tmp_path / "blobs").mkdir()
     daemons.start(scheduler=f"--blobs {blobs}")
@@ -47,6 +49,7 @@ with_moves = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.release
 @with_moves
 def test_another_file_on_the_disk_deletes_no_stored_result(daemons, small_disk):
     daemons.start(scheduler=f"--blobs {small_disk}")
@@ -113,6 +116,7 @@ result = sum(isinstance(each, Exception) for each in results)
     assert (lost == 0) == (daemons.release != "0.9.0"), lost
 
 
+@pytest.mark.release
 @with_maps
 def test_an_item_of_a_map_can_wait_for_more_later_results_than_fit_in_memory(daemons, tmp_path):
     (tmp_path / "site/sitecustomize.py").unlink()  # this program runs at the real limits

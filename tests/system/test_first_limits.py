@@ -44,6 +44,7 @@ def test_the_first_runs_of_new_code_obey_its_limits(tmp_path, command):
         place.shell("dida down")
 
 
+@pytest.mark.release
 def test_a_deleted_queue_comes_back_with_what_its_table_says_now(tmp_path):
     place = Place(tmp_path)
     tables = dict.fromkeys(("kept", "changed", "emptied", "removed", "native", "removed_later"), "concurrency = 1")

@@ -114,6 +114,7 @@ def connect(server):
     return psycopg.connect(host="127.0.0.1", port=server.port, user="postgres")
 
 
+@pytest.mark.release
 @each_example
 def test_a_restart_of_postgresql_affects_only_the_task_in_flight(example, tmp_path):
     with on_postgres(example, tmp_path) as (server, _, d):

@@ -53,6 +53,7 @@ def assigned(scheduler):
         return {worker["id"]: worker["assigned"] for worker in d.workers()}
 
 
+@pytest.mark.release
 def test_a_worker_that_registers_gets_no_work_until_it_is_upgraded(nodes, refused, previous):
     """Both sides log the line, and the status has it. A run that waits for a worker does not slip through."""
     nodes.storage(1).wait_ready()

@@ -109,6 +109,7 @@ def test_open_and_failed_workflows_are_redone_by_version_once(tmp_path):
         machine.power_off()
 
 
+@pytest.mark.release
 def test_the_workflows_of_release_0_14_finish_after_a_rolling_upgrade(tmp_path):
     (tmp_path / "old").mkdir()
     old = install_package(RELEASE_0_14, tmp_path / "old")

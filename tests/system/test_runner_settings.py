@@ -102,12 +102,14 @@ def results(place, *names):
     return place.shell(f'python -c "{script}"').split()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("library", PATCHES)
 def test_a_forked_application_that_has_patched_all_but_threads_runs_every_kind_of_task(project, library):
     place = project({"jobs.py": PATCHES[library].format(False) + PATCHED_TASKS}, "fork = true\n")
     assert results(place, "in_pool", "in_thread", "on_loop", "in_flow") == ["42"] * 4
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("library", PATCHES)
 def test_with_green_threads_a_forked_pool_works_and_the_status_says_why_threads_do_not(project, library):
     files = {"jobs.py": PATCHES[library].format(True) + PATCHED_TASKS}

@@ -18,6 +18,7 @@ def test_ordinary_seeds_draw_every_kind_of_broken_link():
     assert len(drawn) == 2 * len(ONE_WAY + TWO_WAY)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ONE_WAY + TWO_WAY)
 def test_a_seed_fails_without_the_rule_for_links(kind, monkeypatch):
     plan = plan_of(SEED, SMALL | {"links": "1", "link_fault": kind, "faults": "1"})

@@ -45,6 +45,7 @@ def test_two_hundred_seeds() -> None:
     assert "200 in" in done.stdout
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 def test_one_seed_one_trace() -> None:
     """The same seed gives the same trace, whatever the hash seed of the interpreter."""
@@ -62,6 +63,7 @@ def test_one_seed_one_trace() -> None:
     assert printed(3, "0") != printed(durable, "0")
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 @pytest.mark.parametrize("name", QUICK)
 def test_a_bug_is_found(name: str) -> None:
