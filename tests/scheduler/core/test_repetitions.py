@@ -12,6 +12,8 @@ from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import Cancel, ListRuns, Run
 from tests.support.linked_nodes import LinkedNodes, address_of
 
+pytestmark = pytest.mark.slow
+
 GENERATED = "0123456789abcdef:1"
 
 

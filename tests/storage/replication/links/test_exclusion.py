@@ -12,6 +12,8 @@ from tools.sweeps.simulator.checkpoints import through_checkpoints
 from tools.sweeps.simulator.links import ONE_WAY
 from tools.sweeps.simulator.network import Network
 
+pytestmark = pytest.mark.slow
+
 KEPT_OUT_WITHIN = 16
 BEYOND_THE_START_DEADLINE = 40
 
@@ -209,7 +211,6 @@ def test_only_a_recovered_quorum_ignores_the_news_of_a_view(membership, begins):
     assert bool(trial.serving()) is begins
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("absence", [2, 45])
 @pytest.mark.parametrize("link", ["drop 1-2", "drop> 2-1"])
 def test_an_outsider_and_a_restarted_node_begin_no_empty_group(link, absence):
@@ -233,7 +234,6 @@ def restart_two_of_two(kind):
     return trial
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["drop", "refuse", *ONE_WAY])
 def test_neither_end_of_a_broken_link_suggests_a_forced_start(kind):
     trial = restart_two_of_two(kind)

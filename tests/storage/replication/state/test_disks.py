@@ -37,6 +37,8 @@ from dida.storage.replication.state.recovery import replay
 from tests.storage.replication.state.support import Disks
 from tools.sweeps.simulator.node import Node
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_member_that_was_away_gets_only_what_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy has the records that were written meanwhile, and those that only it had; not the others."""
