@@ -111,6 +111,8 @@ class Place:
             output, _ = process.communicate(timeout=seconds)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
+            process.stdout.close()
+            process.wait()
             raise
         text = self.there(output.decode())
         assert process.returncode == 0, text
