@@ -26,7 +26,7 @@ class Standby:
 
     def __init__(self, status, request=None):
         self.status, self.clock, self.answers = status, Clock(), []
-        self.election = SimpleNamespace(standby=LEADER, state=SimpleNamespace(heard=-60.0))
+        self.election = SimpleNamespace(standby=LEADER, is_leader_verified=True, state=SimpleNamespace(heard=-60.0))
         self.router = Router(self.clock, Deadlines(self.clock), self.election, None, self)
         self.router.route(request or ListRuns(), lambda request: Ok(("mine",))).addBoth(self.answers.append)
 
