@@ -161,6 +161,14 @@ def test_a_start_without_tls_refuses_certificates_that_its_nodes_would_inherit(u
     assert refused.status == 2 and "DIDA_TLS is set, but this system has no TLS" in refused.text
 
 
+def test_a_start_with_tls_replaces_the_certificates_that_its_nodes_would_inherit(up, tmp_path, monkeypatch):
+    monkeypatch.setenv("DIDA_TLS", str(tmp_path))
+    monkeypatch.setattr(running, "PcsProcess", pcs := MagicMock(side_effect=running.PcsProcess))
+    assert up(line="--tls", config="storage-nodes = 1").status == 0
+    environment = pcs.call_args.args[3]
+    assert Path(environment["DIDA_TLS"]).is_relative_to(tmp_path / "shop")
+
+
 def test_a_group_without_directories_is_refused(up, tmp_path):
     up(config='data = "data"\nstorage-nodes = 4\n[storage]\nreplication-factor = 2')
     shutil.rmtree(tmp_path / "shop/data/s3")

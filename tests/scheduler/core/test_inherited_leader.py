@@ -7,9 +7,10 @@ from msgspec.structs import replace
 from dida.base.versions import Version
 from dida.errors import Unavailable
 from dida.process.deadlines import Deadlines
+from dida.protocols.wire.chains import Adopt, Execute
 from dida.protocols.wire.durable import LEADERLESS
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, Ok, Ping, System
-from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.runs import Cancel, ListRuns, Run
 from dida.scheduler.core.effects import AskLedger, AskScheduler
 from dida.scheduler.ledger.leading.succession import Leader
 from dida.scheduler.ledger.store.table import LEADER
@@ -81,3 +82,39 @@ def test_a_leader_that_uses_the_same_storage_is_followed(evidence):
     heir.wait(0.75)
     assert answers == [Ok(("forwarded",), {"leader": OTHER})]
     assert heir.requests_to_other == {ListRuns, System, Ping} and filled_by(heir.election)["leader"] == OTHER
+
+
+def test_an_unverified_address_is_not_even_asked_for_its_role():
+    """A standby asks that before it forwards a cancellation."""
+    heir = Heir()
+    heir.router.route(Cancel("r1"), lambda request: Ok())
+    heir.wait(1)
+    assert not heir.requests_to_other
+
+
+def test_a_plain_run_is_handed_over_only_to_a_verified_leader():
+    """Another system would execute the run's remaining steps on its own data."""
+    earlier = LeadingScheduler()
+    earlier.start(earlier.machine.submit(Run("in", ("a", "b"))))
+    heir = Heir()
+    heir.report(Adopt(request=earlier.asked(Execute)[-1].request))
+    heir.wait(1)
+    assert not heir.requests_to_other
+    heir.commit_as_other()
+    heir.wait(1)
+    assert Adopt in heir.requests_to_other
+
+
+def test_the_winner_of_a_new_ledger_is_followed_from_its_first_commit():
+    """A row that appears after this scheduler has found none cannot be inherited."""
+
+    class Loser(LeadingScheduler):
+        def answer(self, query, result=None):
+            if isinstance(query.request, LedgerCommit):
+                row = json.encode(Leader(OTHER, "life", 1, urls=(OTHER,))).decode()
+                self.result_of(AskLedger(replace(query.request, writes={LEADER: row})))
+            super().answer(query, result)
+
+    loser = Loser()
+    loser.tick(0.5)
+    assert loser.machine.election.standby == OTHER and loser.machine.election.is_leader_verified
