@@ -164,6 +164,11 @@ def test_a_change_of_the_view_does_not_wait_for_an_heir_that_has_restarted():
     assert Simulation(1311353).run() == []
 
 
+def test_a_write_whose_holder_has_crashed_may_return_after_a_forced_start():
+    """In this seed the group answers a `latest` read without the write, and then gives way to the returning holder."""
+    assert Simulation(1379884303).run() == []
+
+
 def test_a_paused_scheduler_notices_a_death_after_the_last_report():
     assert Simulation(1440911, plan=plan_of(1440911, {"durable": "16"})).run() == []
 

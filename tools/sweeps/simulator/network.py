@@ -163,6 +163,7 @@ class Cluster(Events):
         self.ended: dict[str, float] = {}
         """The time at which each finished incarnation ended, by its name."""
         self.has_crashed = False
+        self.has_forced_start = False
         self.discarded = 0
         """The number of discarded updates reported by processes that have since exited."""
         self.messages = 0
@@ -354,6 +355,7 @@ class Cluster(Events):
             self._set_timer(node, delay)
         if (view := replica.context.view) is not None:
             self.views[view.name] = view.previous
+            self.has_forced_start |= view.era > 0
         if replica.context.incarnation != node.incarnation:  # it has found out that it was removed
             self.ended[node.incarnation] = self.now
             if node.settled:  # else the leader of its only view may have died before the others heard of that

@@ -16,7 +16,7 @@ from dida.storage.replication.replica import Replica
 from dida.storage.replication.state.replica_state import ReplicaState, with_found
 from tools.sweeps.simulator import checkers
 from tools.sweeps.simulator.clients import INITIAL, Clients, is_deleted_now_and_then
-from tools.sweeps.simulator.history import LOST, OK, Shown, by_key
+from tools.sweeps.simulator.history import LOST, OK, Event, Shown, by_key
 from tools.sweeps.simulator.network import Cluster, digest
 from tools.sweeps.simulator.node import Node
 from tools.sweeps.simulator.plan import Plan
@@ -312,7 +312,7 @@ class Verdict:
             self.wrong += self.clients.witness.undisputed.judge(lost)
             return
         self.wrong += checkers.one_value(history, lost | unclear)
-        self.wrong += checkers.real_time(history, lost | unclear)
+        self.wrong += checkers.real_time([e for e in history if not self._may_have_been_away(e)], lost | unclear)
         replacing = {(e.key, e.value) for e in history if e.verb == "updateif"}
         for event in history:
             shown = event.shown
@@ -333,6 +333,17 @@ class Verdict:
                 problem = checkers.linearizable(checkers.beginning(ours), initial)
                 if problem is not None:
                     self.wrong.append(f"{key}: {problem}")
+
+    def _may_have_been_away(self, event: Event) -> bool:
+        """Return True for a plain write that the group may have lacked for a while, although it has it in the end.
+
+        A write is lost if its holders crash. After a forced start under `available`, a returning holder counts as
+        another side, whose state the group takes unless it has updates of its own.
+        """
+        if self.plan.majority or not self.cluster.has_forced_start or event.verb != "write" or event.shown is None:
+            return False
+        holders = self.clients.witness.holders.get(event.shown)
+        return holders is not None and all(each in self.cluster.ended for each in holders)
 
     def _lost(self, stored: checkers.Stored) -> tuple[set[Shown], set[Shown]]:
         """Return two sets of versions that clients saw, but that the storage no longer has.
