@@ -57,7 +57,7 @@ class FreePorts:
     def of_project(cls, folder: Path, project: Project, in_use: Sequence[int] = ()) -> FreePorts:
         """Return the ports for the project whose `.dida` is `folder`. Its running nodes have those `in_use`."""
         kept = kept_ports(folder, project.data, project.ports).by_node
-        of_others = ports_of_others(folder, project.data) if project.ports is None else ()
+        of_others = ports_of_others(folder, project.data, with_stopped=project.ports is None)
         return cls(project.ports, [project.http or 0, *in_use], kept, of_others)
 
     def port_of(self, role: str, id: str) -> int:

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from dida.cli import local
 from dida.cli.main import main
 from dida.machine.pcs.backups import system_name
+from dida.machine.project.state import claim
 from dida.storage.disk import archive
 from dida.supervisor import layout, running
 from tools.harness.nodes import free_port
@@ -209,6 +210,16 @@ def test_projects_keep_their_ports_in_whatever_order_they_start(up):
 def test_a_ports_setting_takes_no_notice_of_stopped_projects(up):
     config = f"ports = {layout.PORTS['storage']}"
     assert up("one", config=config).ports == up("two", config=config).ports
+
+
+def test_a_ports_setting_avoids_the_ports_of_a_running_project(up, tmp_path):
+    """They are free while its nodes restart. A copy that took one would be taken for that system's storage."""
+    config = f"ports = {free_port()}"
+    first = up(config=config).ports
+    shutil.copytree(tmp_path / "shop", tmp_path / "copy")
+    with claim(tmp_path / "shop/.dida"):
+        assert set(first.values()).isdisjoint(up("copy").ports.values())
+        assert set(first.values()).isdisjoint(up("other", config=config).ports.values())
 
 
 def test_release_directories_share_the_ports_and_the_name_of_their_data(up, tmp_path):
