@@ -1,10 +1,13 @@
 """The ways in which programs, commands and adapters differ when they look for their system."""
 
+import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from dida.errors import UserError
+from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import locate, project_near
 
 
@@ -49,3 +52,19 @@ def test_another_account_needs_only_the_url_in_a_project_whose_files_it_may_not_
     assert locate(["own:1"], None, tmp_path, own_certificate=True).urls == ["own:1"]
     with pytest.raises(UserError, match=f"{name} .*set DIDA_URL"):
         locate([], None, tmp_path)
+
+
+@pytest.mark.parametrize("record", ["system", "addresses", "local_system"])
+def test_a_copy_of_a_running_project_does_not_find_the_originals_system(tmp_path, record):
+    original, profile = tmp_path / "shop", tmp_path / "profile.toml"
+    file = getattr(StateFolder.of_project(original), record)
+    file.parent.mkdir(parents=True)
+    file.write_text(json.dumps({"urls": ["own:1"], "project": str(original)}))
+    (original / "dida.toml").write_text("[cluster]")
+    profile.write_text('url = "production:1"')
+    copy = shutil.copytree(original, tmp_path / "copy")
+    assert locate([], None, copy, profile=profile).urls == []
+
+    (tmp_path / "link").symlink_to(original)
+    assert locate([], None, tmp_path / "link").urls == ["own:1"]
+    assert locate([], None, original.rename(tmp_path / "moved")).urls == ["own:1"]
