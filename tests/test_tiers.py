@@ -44,6 +44,7 @@ def collected(*command):
 def test_no_test_falls_between_the_two_targets():
     tools = os.path.dirname(sys.executable)
     make = ["make", "JOBS=0", f"BIN={tools}", "READY=", "MAKE=true"]  # sets nothing up, and leaves out ruff
+    make.append("TESTS=")  # the make that runs this test exports its own selection
     quick, rest = collected(*make, "test"), collected(*make, "test-rest")
     of_ci = collected(f"{tools}/pytest", "-m", "(smoke or not long) and not release")
 
